@@ -73,6 +73,8 @@ class JobScene:
         self.replies = {name: [] for name in self.running}
         self.error_share = 0.0
         self.headers = {}
+        self.body_prefix = b""
+        self.documented_paths = None
         self.fault = None
         self.broken = {}
         self.sent = []
@@ -96,10 +98,12 @@ class JobScene:
     async def hget(self, key, field):
         return self._client.hget(key, field)
 
-    async def submit(self, count=1, *, tenant="", window=None, priority=0, deadline=None, has_lane=True, **body):
+    async def submit(
+        self, count=1, *, tenant="", window=None, priority=0, deadline=None, has_lane=True, path="/generate", **body
+    ):
         """Enqueue jobs, or with a window the lines of a batch, and return their ids."""
-        stored = StoredRequest("/generate", {"x-trimtab-tenant": tenant}, json.dumps(body).encode())
-        lane = lane_of(stored, f"batch_{window}" if window else "") if has_lane else ""
+        stored = StoredRequest(path, {"x-trimtab-tenant": tenant}, json.dumps(body).encode())
+        lane = lane_of(stored, f"batch_{window}" if window else "", priority=priority) if has_lane else ""
         ids = [f"job_{next(self.numbers):05}" for _ in range(count)]
         requests = (Request(stored.pack(), each, priority, deadline, due=window, lane=lane) for each in ids)
         await self.queue.enqueue_many(requests)
@@ -117,13 +121,15 @@ class JobScene:
         fault = (
             self.fault or self.breakages.get(server) or self.broken.get(server) or self.broken.get(body.get("model"))
         )
+        fault = fault or self.broken.get((server, request.target))
         fault = fault or body.get("answer") or (500 if self.random.random() < self.error_share else None)
         self.running[server] += 1
         fault = await self._process(server, job_id, fault)
         self.running[server] -= 1
         status = {None: 200, "reset": 503, "hang": 504}.get(fault, fault)
-        response = StoredResponse(status, self.headers, job_id.encode())
-        return Reply(response, fault not in ("reset", "hang"), fault == "reset", server)
+        response = StoredResponse(status, self.headers, self.body_prefix + job_id.encode())
+        lacks_route = self.documented_paths is not None and request.target not in self.documented_paths
+        return Reply(response, fault not in ("reset", "hang"), fault == "reset", server, lacks_route=lacks_route)
 
     async def _process(self, server, job_id, fault):
         """Take a job's time, and return its fault, or that of a breakage meanwhile."""
@@ -161,7 +167,7 @@ class JobScene:
         counts = Counter()
         for status in await self.queue.statuses(ids, result_bytes=None):
             response = status.result and StoredResponse.unpack(status.result)
-            assert not response or response.body == status.id.encode()
+            assert not response or response.body == self.body_prefix + status.id.encode()
             counts[response.status if response else status.state.replace("running", "queued")] += 1
         return counts
 

@@ -26,7 +26,7 @@ from trimtab_gateway.jobs.registry import Registry
 from trimtab_gateway.jobs.server_pages import TUNNEL_ERROR, ServerPages
 from trimtab_gateway.jobs.services import Capacity, Services
 from trimtab_gateway.jobs.storage.store import Storage
-from trimtab_gateway.pool.apps import OPENAPI_PATH
+from trimtab_gateway.pool.apps import OPENAPI_PATH, is_html
 from trimtab_gateway.request.headers import ACCESS_HEADER, JOB_HEADER, MODELS_HEADER, SERVICE_HEADER
 from trimtab_gateway.request.job_check import CHECK_HEADER, PAGE_STEP, JobCheck
 
@@ -44,6 +44,7 @@ _JOB_TIMEOUT = aiohttp.ClientTimeout(sock_connect=5, sock_read=3660)  # Envoy en
 _POLL_TIMEOUT = aiohttp.ClientTimeout(total=POLL_TIMEOUT_SECONDS)
 _NOT_FOR_POLLS = ("accept", "content-", ACCESS_HEADER, MODELS_HEADER)
 """Prefixes of a job's headers. A poll may read a listing that the job's key may not, and shows its client none."""
+_REJECTION_STATUSES = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
 _RESET_FLAGS = frozenset(("UC", "UR", "UPE"))
 """Envoy's response flags for a connection that broke after the request was sent."""
 
@@ -63,6 +64,7 @@ class Reply:
         stream_status: the status for which a stream's error event or an abort stands; 0 if there is none.
         check: its engine, and how to tell whether the work was done.
         failure: what that check has found.
+        lacks_route: whether it is a rejection, and the server's OpenAPI document lacks the route.
     """
 
     response: StoredResponse
@@ -72,6 +74,12 @@ class Reply:
     stream_status: int = 0
     check: JobCheck | None = None
     failure: WorkFailure | None = None
+    lacks_route: bool = False
+
+    @property
+    def is_rejection(self) -> bool:
+        """Whether a server has refused the route, and not with a page that a proxy could have sent."""
+        return self.is_from_server and self.response.status in _REJECTION_STATUSES and not is_html(self.response.body)
 
 
 class Gateway:
@@ -172,11 +180,14 @@ class Gateway:
         if request.origin:
             headers["x-forwarded-proto"], _, headers["host"] = request.origin.partition("://")
         reply = await self._post(request, headers, _JOB_TIMEOUT)
-        if reply.check is None or reply.was_reset or not reply.response.is_success:
+        if reply.check is None or reply.was_reset or not (reply.response.is_success or reply.is_rejection):
             return reply
         kept = {name: value for name, value in request.headers.items() if not name.startswith(_NOT_FOR_POLLS)}
         poll = partial(self._poll, kept | headers | {SERVICE_HEADER: reply.check.policy})
         read_document = partial(_read_document, poll, reply.check.engine)
+        if reply.is_rejection:
+            lacks_route = await self._pages.lacks_route(reply.check.engine, request.target, read_document)
+            return replace(reply, lacks_route=lacks_route)
         if await self._pages.is_error_page(request.target, reply.response.body, read_document):
             return replace(reply, response=replace(reply.response, status=HTTPStatus.BAD_GATEWAY, error=TUNNEL_ERROR))
         if failure := await await_completion(reply.check, reply.response.body, poll):

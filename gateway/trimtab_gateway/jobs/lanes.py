@@ -1,4 +1,4 @@
-"""The lane of a job: the jobs of one tenant, model and batch keep their order, and pause together. This is pure."""
+"""The lane of a job: the jobs of one tenant, model, batch and route pause together. This module is pure."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import quote, unquote
+from zlib import crc32
 
 from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.profiles.routes import MAX_CACHED_CHARACTERS, Route, find_model_fields
@@ -15,15 +16,30 @@ from trimtab_gateway.request.headers import MAX_TENANT_CHARACTERS, TENANT_HEADER
 
 SEARCHED_BYTES = 1 << 18
 """A larger body is searched for its model only this far from each end, since the rest is nearly always data."""
+ROUTE_GROUPS = 127
+"""Paths are hashed into so many groups. More separates two routes more surely, and paths with names make more lanes."""
+_ID_SEGMENT = re.compile(r"(?<=/)(?!v\d+(?:/|$))[^/\d]*\d[^/]*")
 _MODEL_IN_PATH = re.compile(r"[^?]*/models/([^/:?]{1,256})[/:]")
 
 
 class Lane(NamedTuple):
-    """Each part is empty if the job has none."""
+    """Each part is empty if the job has none.
+
+    Attributes:
+        route: the group of its path.
+        priority: "low" for a job that waits for batches.
+    """
 
     tenant: str = ""
     model: str = ""
     batch: str = ""
+    route: str = ""
+    priority: str = ""
+
+    @property
+    def family(self) -> Lane:
+        """What it shares with the lanes whose jobs keep one order with its own, and reveal the same outages."""
+        return Lane(self.tenant, self.model, self.batch)
 
     @property
     def name(self) -> str:
@@ -33,20 +49,32 @@ class Lane(NamedTuple):
 
 @lru_cache(maxsize=1024)
 def _format_lane(lane: Lane) -> str:
-    """Join the parts, which may contain any character."""
-    return "/".join(quote(part, safe="", errors="replace") for part in lane)
+    """Join the parts, which may contain any character, as `TENANT|ROUTE|PRIORITY/MODEL/BATCH`."""
+    tenant, model, batch, route, priority = (quote(part, safe="", errors="replace") for part in lane)
+    return f"{tenant}|{route}|{priority}".rstrip("|") + f"/{model}/{batch}"
 
 
 @lru_cache(maxsize=1024)
 def parse_lane(name: str) -> Lane:
     """Return the lane with this name."""
-    return Lane(*map(unquote, name.split("/", 2)))
+    owner, model, batch, *_ = [*name.split("/", 2), "", ""]
+    tenant, route, priority, *_ = [*owner.split("|"), "", ""]
+    return Lane(*map(unquote, (tenant, model, batch, route, priority)))
 
 
-def lane_of(request: StoredRequest, batch: str = "", model_field_routes: tuple[Route, ...] = ()) -> str:
+def lane_of(
+    request: StoredRequest, batch: str = "", model_field_routes: tuple[Route, ...] = (), priority: int = 0
+) -> str:
     """Return the name of a job's lane. The request must have its body."""
     tenant = request.headers.get(TENANT_HEADER, "").strip()[:MAX_TENANT_CHARACTERS].lower()
-    return Lane(tenant, _find_model(request, model_field_routes), batch).name
+    model = _find_model(request, model_field_routes)
+    return Lane(tenant, model, batch, _group_route(request.target), "low" if priority < 0 else "").name
+
+
+def _group_route(target: str) -> str:
+    """Return the group of a path, whatever ids it has."""
+    route = _ID_SEGMENT.sub("*", target.partition("?")[0])
+    return str(crc32(route.encode(errors="replace")) % ROUTE_GROUPS)
 
 
 def _find_model(request: StoredRequest, model_field_routes: tuple[Route, ...]) -> str:

@@ -24,3 +24,15 @@ def test_a_tunnels_page_is_no_result_but_a_models_html_is(serve, stack):
     assert "tunnel" in eventually(lambda: client.status(job)["last_error"])
     tunnel.clear()
     assert client.result(job).content == RESULT
+
+
+def test_a_404_is_final_if_the_openapi_document_lacks_the_route(serve, stack):
+    def answer(call):
+        document = b'{"info": {"title": "app"}, "paths": {"/predict": {"post": {}}}}'
+        return Reply(document) if call.path == "/openapi.json" else Reply(b'{"detail": "Not Found"}', 404)
+
+    client = serve(stack.enter_context(MockServer(answer)).url)
+    mistyped = client.wait(client.submit("/predcit", json={}))
+    assert (mistyped["status"], mistyped["attempts"]) == ("failed", 1)
+    listed = client.submit("/predict", json={})
+    eventually(lambda: client.status(listed)["attempts"] > 1)

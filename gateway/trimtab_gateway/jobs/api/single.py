@@ -115,7 +115,7 @@ class JobApi:
             work = Work.RESULT if original else Work.SUBMISSION  # a repetition keeps no room
             with self._storage.bodies.writing(work) as writer:
                 payload = await writer.pack(*job, stored)
-                lane = self._storage.lane_of(stored)
+                lane = self._storage.lane_of(stored, priority=priority)
                 entry = QueueRequest(payload, job.queue_id, priority, deadline, lane=lane, digest=stored.digest)
                 async with following if stored.webhook else nullcontext():
                     await self._storage.index(job.policy).enqueue([entry], owner)

@@ -12,6 +12,7 @@ from trimtab_gateway.jobs.errors import ApiError
 from trimtab_gateway.jobs.formats import StoredRequest, UnknownFormat
 from trimtab_gateway.jobs.lanes import Lane
 from trimtab_gateway.jobs.running.history import History
+from trimtab_gateway.jobs.running.turns import find_interleaved
 from trimtab_gateway.jobs.storage.store import Storage
 
 MAX_AGE_SECONDS = 0.05
@@ -38,7 +39,8 @@ class BacklogReader:
     async def read(self) -> Backlog:
         """Return a recent reading, from which the caller subtracts the jobs that it takes."""
         now = self._clock.monotonic()
-        if now - self._read_at < MAX_AGE_SECONDS and any(lane.queued > 0 for lane in self._backlog.lanes):
+        is_recent = now - self._read_at < MAX_AGE_SECONDS and not find_interleaved(self._backlog.lanes)
+        if is_recent and any(lane.queued > 0 for lane in self._backlog.lanes):
             return self._backlog
         backlog = await self._queue.lanes.read()
         if backlog.unfinished and (now >= self._search_at or not backlog.lanes):

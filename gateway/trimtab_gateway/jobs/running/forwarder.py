@@ -31,6 +31,7 @@ from trimtab_gateway.jobs.running.history import Attempt, History
 from trimtab_gateway.jobs.running.outage_notice import OutageNotice
 from trimtab_gateway.jobs.running.outages import Outages, is_last_chance, needs_isolation
 from trimtab_gateway.jobs.running.pauses import TRIAL_SECONDS, Pauses, backoff_seconds
+from trimtab_gateway.jobs.running.rejections import Rejections
 from trimtab_gateway.jobs.running.retries import Kind, Outcome, classify, with_error_text
 from trimtab_gateway.jobs.running.settler import Settler
 from trimtab_gateway.jobs.running.window import Window
@@ -47,13 +48,18 @@ log = logging.getLogger("gateway")
 
 
 class _Run(NamedTuple):
-    """What came of sending a job at a monotonic time, and whether a server is known to have received it."""
+    """What came of sending a job at a monotonic time, and whether a server is known to have received it.
+
+    `is_rejection` and `lacks_route` are those of its reply.
+    """
 
     sent_at: float
     outcome: Outcome
     response: StoredResponse | None = None
     server: str = ""
     was_received: bool = False
+    is_rejection: bool = False
+    lacks_route: bool = False
 
 
 class Forwarder:
@@ -80,6 +86,7 @@ class Forwarder:
         self._options = options
         self._backlog = BacklogReader(policy, storage, clock)
         self._outages = Outages()
+        self._rejections = Rejections()
         self._pauses = Pauses(options.outage_seconds)
         self._notice = OutageNotice(policy, self._queue)
         self._settler = Settler(self._queue)
@@ -100,7 +107,8 @@ class Forwarder:
         self._outages.record_health(self._services.capacity(self._policy).healthy_servers)
         now = self._clock.monotonic()
         lanes = {state.name: state for state in backlog.lanes if parse_lane(state.name) not in obstacles}
-        allowed = {name: self._pauses.allowed_starts(parse_lane(name), now) for name in lanes}
+        by_lane = self._pauses.allowed_starts(set(map(parse_lane, lanes)), self._window.open_jobs, now)
+        allowed = {name: by_lane[parse_lane(name)] for name in lanes}
         starts = self._window.plan_starts(backlog, allowed, now) if self._bodies.may_start_jobs else {}
         started = [await self._start(lanes[name], count) for name, count in starts.items()]
         if not any(started):
@@ -161,6 +169,7 @@ class Forwarder:
         if not backlog.unfinished:
             self._outages.clear()
             self._pauses.clear()
+            self._rejections.clear()
         if now < self._notice.due_at:
             return
         queued = {parse_lane(state.name) for state in backlog.lanes}
@@ -216,7 +225,7 @@ class Forwarder:
             # It could crash a server that has just restarted, and that would not count.
             return _Run(self._clock.monotonic(), Outcome(Kind.NO_SERVER, "no server is ready")), history
         if not needs_isolation(history):
-            return await self._send(job, lane, self._outages.server_to_avoid(lane, history)), history
+            return await self._send(job, lane, self._outages.server_to_avoid(lane.family, history)), history
         run = await self._send_isolated(job, lane, history)
         return (run, history) if run else None
 
@@ -254,7 +263,8 @@ class Forwarder:
         presence = self._services.presence(self._policy, lane.model)
         outcome = classify(reply, capacity, presence, has_final_errors=self._options.has_final_errors)
         response = None if reply.was_reset or outcome.kind is Kind.TIMEOUT else reply.response
-        return _Run(sent_at, outcome, response, reply.server, reply.is_from_server or reply.was_reset)
+        was_received = reply.is_from_server or reply.was_reset
+        return _Run(sent_at, outcome, response, reply.server, was_received, reply.is_rejection, reply.lacks_route)
 
     async def _conclude(self, job: Job, lane: Lane, run: _Run, history: History) -> None:
         """Store a job's result, or return the job to the queue."""
@@ -265,6 +275,7 @@ class Forwarder:
             self._failure_log.reset()
             self._outages.record_success(attempt)
             self._pauses.record_success(attempt)
+            self._rejections.record_success(attempt)
             self._window.record_success(run.sent_at, now)
             await self._store(job, lane, run)
         elif run.outcome.is_wait and not run.was_received:
@@ -278,9 +289,15 @@ class Forwarder:
         lane = attempt.lane
         outcome = run.outcome
         is_final = outcome.kind is Kind.FINAL
-        if not is_final:
+        if self._is_wrong_route(attempt, run):
+            self._pauses.resume(lane)
+            # During a rollout, another server may have the route.
+            has_peer = self._services.capacity(self._policy, [lane.model]).healthy_servers > 1
+            is_final = bool(history.server) or not has_peer
+            history = replace(history, server=run.server)
+        elif not is_final:
             self._failure_log.start(asyncio.get_running_loop().time())
-            verdict = self._outages.record_failure(attempt, outcome.kind, history)
+            verdict = self._outages.record_failure(attempt._replace(lane=lane.family), outcome.kind, history)
             self._pauses.record_failure(
                 attempt, outcome, is_fresh=verdict.is_fresh, running=self._window.open_jobs[lane]
             )
@@ -300,6 +317,12 @@ class Forwarder:
         else:
             delay_seconds = max(self._jitter(backoff_seconds(job.attempt)), outcome.retry_after_seconds)
             await self._settler.settle(noted_retry(job, error, history.pack(), delay_seconds))
+
+    def _is_wrong_route(self, attempt: Attempt, run: _Run) -> bool:
+        """Record a 404, 405 or 415, and return whether it comes from a server that works."""
+        if run.outcome.kind is not Kind.ERROR or not run.is_rejection:
+            return False
+        return self._rejections.record_rejection(attempt) or run.lacks_route
 
     async def _store(self, job: Job, lane: Lane, run: _Run) -> None:
         """End a job, with its response if it has one."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from math import inf
 
@@ -20,17 +21,20 @@ EXIT_SECONDS = 0.5
 """The time that a crashed server gets to close its port. More protects other jobs better, and ends bad ones later."""
 MAX_SPACED_RUNS = 10
 """Consecutive failed final attempts after which `EXIT_SECONDS` is skipped. More delays the end of many bad jobs."""
+YIELD_FACTOR = 3.0
+"""While other routes have jobs, they get this multiple of a failed trial's duration. More delays a recovery."""
 IDLE_SECONDS = 60.0
 """After this long without a run, as while the servers are down, a lane's failures are no longer one outage."""
 
 
 @dataclass(slots=True)
 class _Failures:
-    """A lane's failures since the last success for its model. Times are monotonic.
+    """A lane's failures since the last success for its model and route. Times are monotonic.
 
     Attributes:
         began_at: when the first was sent.
         errors_since: the same, counting only the time in which servers have kept getting jobs.
+        yields_until: the end of the time that belongs to other routes.
     """
 
     outcome: Outcome
@@ -39,6 +43,7 @@ class _Failures:
     last_error_at: float = -inf
     last_attempt_at: float = -inf
     next_trial_at: float = -inf
+    yields_until: float = -inf
     job_ids: set[str] = field(default_factory=set)
     last_runs: int = 0
     is_paused: bool = False
@@ -51,15 +56,23 @@ class Pauses:
         self._max_seconds = max_seconds
         self._lanes: dict[Lane, _Failures] = {}
 
-    def allowed_starts(self, lane: Lane, now: float) -> float:
-        """Return how many jobs of a lane may start now."""
-        failures = self._lanes.get(lane)
-        return int(now >= failures.next_trial_at) if failures and failures.is_paused else inf
+    def allowed_starts(self, queued: Collection[Lane], running: Collection[Lane], now: float) -> dict[Lane, float]:
+        """Return how many jobs of each lane may start now. Slow trials must not take the slots of other routes."""
+        paused = {lane: failures for lane, failures in self._lanes.items() if failures.is_paused and lane in queued}
+        allowed = dict.fromkeys(queued, inf)
+        for lane, failures in paused.items():
+            rivals = (each for each in queued if each.tenant == lane.tenant and each.route != lane.route)
+            yields = (lane in running or now < failures.yields_until) and any(each not in paused for each in rivals)
+            allowed[lane] = int(now >= failures.next_trial_at and not yields)
+        return allowed
 
     def has_just_failed(self, lane: Lane, now: float) -> bool:
         """Return whether a lane's latest job may have crashed a server that still accepts requests."""
-        failures = self._lanes.get(lane)
-        return bool(failures and failures.last_runs < MAX_SPACED_RUNS and now - failures.last_error_at < EXIT_SECONDS)
+        return any(
+            failures.last_runs < MAX_SPACED_RUNS and now - failures.last_error_at < EXIT_SECONDS
+            for each, failures in self._lanes.items()
+            if each.family == lane.family
+        )
 
     def record_start(self, lane: Lane, now: float) -> bool:
         """Use up a paused lane's turn, and return whether the lane may be paused only for its first jobs."""
@@ -70,11 +83,19 @@ class Pauses:
         return not failures.outcome.is_wait
 
     def record_success(self, attempt: Attempt) -> None:
-        """End the pauses of a job's model."""
+        """End the pauses of a job's model. Another route that has had errors only gets its next trial sooner."""
         for lane, failures in list(self._lanes.items()):
             has_freed_room = failures.outcome.kind is Kind.NO_ROOM
-            if lane.model == attempt.lane.model and (failures.began_at <= attempt.sent_at or has_freed_room):
+            if lane.model != attempt.lane.model or not (failures.began_at <= attempt.sent_at or has_freed_room):
+                continue
+            if lane.route == attempt.lane.route or failures.outcome.is_wait:
                 del self._lanes[lane]
+            else:
+                failures.next_trial_at = -inf
+
+    def resume(self, lane: Lane) -> None:
+        """End a lane's pause, because its jobs fail by their own fault."""
+        self._lanes.pop(lane, None)
 
     def record_failure(self, attempt: Attempt, outcome: Outcome, *, is_fresh: bool, running: int) -> None:
         """Pause a lane that has no server, or once its fresh jobs that failed outnumber those still running."""
@@ -86,6 +107,7 @@ class Pauses:
             if attempt.sent_at - failures.last_error_at > IDLE_SECONDS + outcome.retry_after_seconds:
                 failures.errors_since = attempt.sent_at
             failures.last_error_at = now
+            failures.yields_until = now + YIELD_FACTOR * (now - attempt.sent_at)
         failures.last_runs += not is_fresh and attempt.number >= MIN_RUNS
         threshold = max(OUTAGE_JOBS, running)
         if is_fresh and len(failures.job_ids) < threshold:

@@ -66,6 +66,7 @@ class Turns:
         for name in by_tenant.keys() - self._tenants.keys():
             self._tenants[name] = _Tenant(last_turn=self._starts - 1 if runs is None else 0, last_start=0)
 
+        interleaved = find_interleaved([lane for own in by_tenant.values() for lane in own])
         starts: Counter[str] = Counter()
         while by_tenant and count > 0:
             count -= 1
@@ -79,6 +80,8 @@ class Turns:
                 name = parse_lane(lane.name).tenant
             self._tenants[name].last_start = self._starts
             starts[lane.name] += 1
+            if lane.name in interleaved:
+                break
             if starts[lane.name] >= min(lane.queued, allowed[lane.name]):
                 by_tenant[name].remove(lane)
                 if not by_tenant[name]:
@@ -116,6 +119,13 @@ class Turns:
                 if parse_lane(lane.name).model == run.model:
                     return lane
         return None
+
+
+def find_interleaved(lanes: Sequence[LaneState]) -> set[str]:
+    """Return the lanes that keep one order with another, so that only a new reading shows whose job is next."""
+    families = {lane.name: parse_lane(lane.name).family for lane in lanes}
+    sizes = Counter(families.values())
+    return {name for name, family in families.items() if sizes[family] > 1}
 
 
 def _candidates(lanes: Sequence[LaneState], seconds_per_start: float, *, is_minor: bool) -> list[LaneState]:

@@ -73,7 +73,7 @@ def test_a_stream_with_an_error_event_has_failed(exchange, content_type, text, s
     ],
 )
 def test_a_lane_names_the_tenant_and_the_model(target, body, model):
-    assert parse_lane(lane_of(StoredRequest(target, {"x-trimtab-tenant": "A/b"}, body))) == Lane("a/b", model)
+    assert parse_lane(lane_of(StoredRequest(target, {"x-trimtab-tenant": "A/b"}, body))).family == Lane("a/b", model)
 
 
 def events(*documents):
@@ -136,3 +136,36 @@ def test_a_page_is_a_result_only_if_it_comes_from_the_model(target, body, other,
 
 def test_a_tunnels_page_is_recognised_although_its_server_has_just_returned():
     assert are_error_pages("/predict", (offline(1), offline(2)), (offline(3), b"")) == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_same"),
+    [("/predict", "/predcit", False), ("/v1/run", "/v2/run", False), ("/items/17/run?a", "/items/b3f/run?b", True)],
+    ids=["a typo", "another version", "other ids"],
+)
+def test_each_route_has_a_lane(first, second, is_same):
+    assert (lane_of(StoredRequest(first, {}, b"")) == lane_of(StoredRequest(second, {}, b""))) is is_same
+
+
+def test_a_stored_lane_without_a_route_keeps_its_name():
+    assert parse_lane("a%7Cb/m/") == Lane("a|b", "m")
+    assert Lane("a|b", "m").name == "a%7Cb/m/"
+
+
+PATHS = {"/predict": {"post": {}}, "/voices/{name}/say": {"post": {}}, "/health": {"get": {}}}
+
+
+@pytest.mark.parametrize(
+    ("target", "paths", "expected"),
+    [
+        pytest.param("/predcit", PATHS, True, id="a typo"),
+        pytest.param("/health", PATHS, True, id="another method"),
+        pytest.param("/predict/?seed=1", PATHS, False, id="a listed route"),
+        pytest.param("/services/app/predict", PATHS, False, id="of a named service"),
+        pytest.param("/voices/en/amy/say", PATHS, False, id="a placeholder"),
+        pytest.param("/predcit", None, False, id="no document"),
+    ],
+)
+def test_a_route_is_missing_only_if_the_openapi_document_lacks_it(target, paths, expected):
+    read_document = AsyncMock(return_value=json.dumps({"paths": paths}).encode())
+    assert asyncio.run(ServerPages().lacks_route("gpu1", target, read_document)) is expected

@@ -40,6 +40,20 @@ def test_a_batchs_share_of_its_tenants_starts(play, priority, window, lines):
     play(story, servers=1)
 
 
+def test_old_jobs_of_low_priority_do_not_let_a_batch_overtake_normal_ones(play):
+    async def story(scene):
+        await scene.queue.pause()
+        old = await scene.submit(10, priority=-1)
+        await sleep(40)
+        normal = await scene.submit(5)
+        await scene.submit(30, window=86_400)
+        await scene.queue.resume()
+        await sleep(20)
+        assert scene.sent[:15] == old + normal
+
+    play(story, servers=1)
+
+
 def test_a_job_that_arrives_during_a_batch_gets_the_next_free_slot(play):
     job_seconds = 1.0
 
@@ -94,7 +108,7 @@ def test_a_full_queue_still_gives_another_tenant_an_equal_share(play):
         await scene.submit(5, tenant="b")
         for tenant in "ab":
             with pytest.raises(QueueFull):
-                await scene.submit(tenant=tenant)
+                await scene.submit(tenant=tenant, path="/other")
 
     play(story)
 
