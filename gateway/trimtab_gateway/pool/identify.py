@@ -100,6 +100,11 @@ class Identity:
         return self.models == () and not (self.llm_kind or self.profile or is_described)
 
     @property
+    def has_server_error(self) -> bool:
+        """Whether the server, or a tunnel in its place, has answered with a 5xx."""
+        return self.error.startswith("status 5")
+
+    @property
     def has_catch_all_page(self) -> bool:
         """Whether an error page would pass for a successful response."""
         return self.app is not None and self.app.has_catch_all_page

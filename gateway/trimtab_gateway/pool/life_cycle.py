@@ -42,11 +42,13 @@ class ServerDrain:
     Attributes:
         profile: what the server was recognised as.
         is_drained: whether no client is known to need it. It stays reachable for those of other gateways.
+        is_reported_idle: whether the log has said so without reservation.
     """
 
     deadline: float
     profile: Profile
     is_drained: bool = False
+    is_reported_idle: bool = False
 
 
 class PendingResults:

@@ -1,6 +1,6 @@
 """Takes the servers of one pool through their life cycle, whether they are URLs or pods.
 
-A ready server is probed only after one of its requests has failed, because some servers count every call as a request,
+A ready server is probed only after a call to it has failed, because some servers count every call as a request,
 which would keep an idle service from scaling to zero. A listed URL has no kubelet, so the watcher also connects to it.
 """
 
@@ -29,6 +29,9 @@ FIRST_PROBE_SECONDS = 0.8
 """Time for a new server to say that it is starting. One whose health route is slow gets requests this much later."""
 GONE_AFTER_FAILURES = 3
 """Connection timeouts in a row that end a drain. With fewer, a short network fault would lose the server's tasks."""
+BYPASS_SECONDS = 300.0
+BYPASS_RESPONSES = 10
+"""A request that Envoy sent by itself may run for that time, or this many mean responses. More delays a drain's end."""
 ERROR_PAGE = "none of its pages is there, as when a tunnel has lost its server; if it was replaced, list it again"
 """The error of a known server whose address gives only blank answers."""
 
@@ -41,7 +44,7 @@ class Gateway(Protocol):
     """What a watcher needs from the rest of the gateway."""
 
     clock: Clock
-    has_bypassed: bool
+    bypassed_until: float
 
     @property
     def send_probe(self) -> Probe:
@@ -201,6 +204,8 @@ class Watcher:
         inspection.record(identity, self._clock, is_program=is_program)
         if inspection.shows_error_page:
             return
+        if was_identified and identity.has_server_error:
+            self._pool.health.suspect(server)
         inspection.was_ready = not (server.startup.is_starting or server.health.probe_error)
         if not identity.is_conclusive:
             if not was_identified and identity.error:
@@ -273,12 +278,16 @@ class Watcher:
             server.results.record_use(now)
         has_requests = self._gateway.has_requests(server) and not self._gateway.is_listed(server)
         is_drained = not (has_requests or server.has_awaited_results(now))
-        if is_drained == drain.is_drained:
+        response_seconds = max((engine.state.service_seconds or 0.0 for engine in server.engines), default=0.0)
+        bypass_ends_at = self._gateway.bypassed_until + max(BYPASS_SECONDS, BYPASS_RESPONSES * response_seconds)
+        is_idle = is_drained and (drain.is_reported_idle or now >= bypass_ends_at)
+        if is_drained == drain.is_drained and is_idle == drain.is_reported_idle:
             return
         drain.is_drained = is_drained
+        drain.is_reported_idle = is_idle
         if not is_drained:
             self._log_drain(server, "is in use again: a late follow-up has arrived")
-        elif self._gateway.has_bypassed:
+        elif not is_idle:
             self._log_drain(server, "may still run requests that Envoy sent by itself; check before you stop it")
         else:
             self._log_drain(server, "is drained and idle: this gateway knows of no requests or unfetched tasks on it")

@@ -143,7 +143,7 @@ class Bypass:
             return False
         self._publish_log.succeeded("Envoy's routes are updated again")
         self._published = routes
-        self._shared.has_bypassed = True
+        self._shared.bypassed_until = inf if routes else self._shared.clock.monotonic()
         return True
 
     def _log_obstacles(self, obstacles: dict[str, str]) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
+from math import inf
 from random import Random
 from typing import Any, Protocol
 
@@ -80,7 +81,7 @@ class Shared:
         wait_requests: the capacity of each service's hold queue.
         fallback: the servers to use until any others are known.
         assignments: the requests in flight, by the id under which the proxy reports them.
-        has_bypassed: whether Envoy has ever balanced requests by itself, which are not among those.
+        bypassed_until: the monotonic time until which Envoy has balanced requests by itself, which are not among those.
         is_listed: returns whether any service gives a server new work, under any name.
         guarded_routes: see `access.find_guarded_routes`; None until the services are known.
         follows_ids: whether a random id binds requests to the server that has issued it, also without a profile.
@@ -110,7 +111,7 @@ class Shared:
     random: Random = field(default_factory=Random)
     watches: WatchRegistry = field(default_factory=WatchRegistry)
     assignments: dict[str, Assignment] = field(default_factory=dict)
-    has_bypassed: bool = False
+    bypassed_until: float = -inf
     is_listed: Callable[[Server], bool] = lambda _: False
     jobs: JobQueues | None = None
     job_operators: Operators = Operators.ALL

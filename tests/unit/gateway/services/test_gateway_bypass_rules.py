@@ -64,6 +64,14 @@ def test_the_picker_stays_without_a_standing_queue(gateway, waits):
     assert gateway.direct() == []
 
 
+def test_the_end_of_an_overload_is_recorded_for_drains(gateway, clock):
+    gateway.add("web", [1, 2])
+    gateway.wait()
+    assert gateway.shared.bypassed_until > clock.monotonic() + 3600
+    clock.advance(60)
+    assert (gateway.direct(), gateway.shared.bypassed_until) == ([], clock.monotonic())
+
+
 def test_the_picker_returns_later_after_each_failed_try_and_soon_after_a_recovery(gateway, clock):
     service = gateway.add("web", [1, 2])
     periods = []

@@ -139,13 +139,22 @@ def test_an_llm_server_keeps_its_service_and_its_jobs_through_an_error_page(play
     play(dict.fromkeys([*peers, B], LLAMA), scene)
 
 
-@pytest.mark.parametrize("status", [404, 200])
+@pytest.mark.parametrize("status", [404, 200, 502, 530])
 def test_a_known_server_is_down_while_its_pages_are_missing(play, status):
     async def scene(world):
         await world.after(1)
         world.servers[A] = tunnel(status)
         assert await world.after(17) == {"llama": []}
         assert not world.job_services().capacity("serve/llama", ["llama"]).healthy_servers
+
+    play({A: LLAMA}, scene)
+
+
+def test_a_server_whose_list_of_models_fails_stays_up_while_it_passes_the_probe(play):
+    async def scene(world):
+        await world.after(1)
+        world.servers[A] = LLAMA | {"/v1/models": (502, "")}
+        assert await world.after(17) == {"llama": [A]}
 
     play({A: LLAMA}, scene)
 

@@ -13,6 +13,7 @@ from trimtab_gateway.envoy.eds import ServerList
 from trimtab_gateway.pool.health_check import PATH, ProbeResult
 from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, START_SECONDS
 from trimtab_gateway.pool.pod_membership import PodMembership, PodRule
+from trimtab_gateway.pool.watcher import BYPASS_SECONDS
 
 ID = "0b5d1c7e-53a2-4f0e-9c41-7d2e8a6b3f10"
 POLL = f"GET /tasks/{ID}"
@@ -133,6 +134,19 @@ def test_a_removed_server_gets_only_follow_ups_and_is_drained_once_they_end(run,
             await asyncio.sleep(MAX_POLL_GAP_SECONDS / 2)
         assert DRAINED not in caplog.text
         await asyncio.sleep(QUIET_SECONDS)
+        assert caplog.text.count(DRAINED) == 1
+
+    run(scene)
+
+
+def test_a_drain_is_certain_only_some_time_after_requests_have_skipped_the_picker(run, caplog):
+    async def scene(site):
+        await site.keep(1)
+        site.pools.shared.bypassed_until = site.clock.monotonic()
+        await site.keep(2)
+        await asyncio.sleep(BYPASS_SECONDS - 5)
+        assert (caplog.text.count("check before you stop it"), caplog.text.count(DRAINED)) == (1, 0)
+        await asyncio.sleep(10)
         assert caplog.text.count(DRAINED) == 1
 
     run(scene)
