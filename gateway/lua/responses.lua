@@ -51,8 +51,8 @@ local function string_field(number, text)
   return string.char(8 * number + 2) .. length .. text
 end
 
--- Send the picker a FirstToken (messages.proto): the response's id if given, and else its first token.
-local function report_progress(response, response_id)
+-- Send the picker a FirstToken (messages.proto), with the response's id if given.
+local function report_progress(response, method, response_id)
   local route = response:streamInfo():dynamicMetadata():get('envoy.lb')
   local message = string_field(1, route['trimtab-request'])
   if response_id then
@@ -60,7 +60,7 @@ local function report_progress(response, response_id)
     message = message .. string_field(2, response_id) .. string_field(3, server)
   end
   local headers = {
-    [':method'] = 'POST', [':path'] = '/trimtab.gateway.Responses/FirstToken',
+    [':method'] = 'POST', [':path'] = '/trimtab.gateway.Responses/' .. method,
     [':authority'] = 'picker', ['content-type'] = 'application/grpc',
   }
   local grpc_prefix = string.char(0, 0, 0, math.floor(#message / 256), #message % 256)
@@ -73,7 +73,7 @@ local function id_scanner(response)
   return function(bytes)
     local text = tail .. bytes:sub(1, remaining)
     local id = text:match('"id"%s*:%s*"(resp[_-][%w_-]+)"')
-    if id and #id <= LONGEST_ID_BYTES then report_progress(response, id) end
+    if id and #id <= LONGEST_ID_BYTES then report_progress(response, 'FirstToken', id) end
     tail, remaining = text:sub(-256), remaining - #bytes
     return not id and remaining > 0
   end
@@ -131,6 +131,50 @@ local function usage_scanner(response)
   end
 end
 
+-- Return a function that scans one chunk and returns whether to go on, or nothing if there is nothing to look for.
+local function body_scanner(response, picked)
+  local content_type = response:headers():get('content-type') or ''
+  local has_events = content_type:lower():find('text/event-stream', 1, true)
+  local scan_for_id = picked and picked.report == 'response-id' and id_scanner(response)
+  local is_ok = response:headers():get(':status') == '200'
+  local scan_for_token = picked and is_ok and picked.first_token and token_scanner()
+  local facts = picked and is_ok and response:streamInfo():dynamicMetadata():get('trimtab.facts')
+  local scan_for_usage = facts and facts.arrived_ms and usage_scanner(response)
+  if not (has_events or scan_for_id or scan_for_token or scan_for_usage) then return end
+  local unfinished = '\n'
+  return function(bytes)
+    if scan_for_token and (not has_events or scan_for_token(bytes)) then
+      scan_for_token = nil
+      report_progress(response, 'FirstToken')
+      if scan_for_usage then set_fact(response, 'ttft_ms', response:timestamp() - facts.arrived_ms) end
+    end
+    if scan_for_usage then scan_for_usage(bytes) end
+    if scan_for_id and not scan_for_id(bytes) then scan_for_id = nil end
+    if not (has_events or scan_for_id or scan_for_usage) then return false end
+    local text = has_events and unfinished .. bytes or ''
+    unfinished = unfinished_event(text)
+    if #unfinished > LONGEST_EVENT_BYTES then
+      unfinished = unfinished:sub(-1)
+      text = text .. '\n'
+    end
+    local status = error_status(text)
+    if status then response:streamInfo():dynamicMetadata():set('trimtab', 'error_event', status) end
+    return not status
+  end
+end
+
+-- Return a function to call for each chunk. It tells the picker, at most once in an interval, that the server sends.
+local function activity_reporter(response, interval_ms)
+  response:streamInfo():dynamicMetadata():set('envoy.lb', 'trimtab-reports-activity', 'yes')
+  local reported_ms = response:timestamp()
+  return function()
+    local now_ms = response:timestamp()
+    if math.abs(now_ms - reported_ms) < interval_ms then return end -- the wall clock may be set back
+    reported_ms = now_ms
+    report_progress(response, 'Activity')
+  end
+end
+
 -- Without an answer from the picker, keep the request to the servers of its service or model.
 function envoy_on_request(request)
   local headers = request:headers()
@@ -154,36 +198,13 @@ end
 
 function envoy_on_response(response)
   return_pool(response:headers(), response:streamInfo())
-  local content_type = response:headers():get('content-type') or ''
-  local has_events = content_type:lower():find('text/event-stream', 1, true)
   local picked = response:streamInfo():dynamicMetadata():get('trimtab')
-  local scan_for_id = picked and picked.report == 'response-id' and id_scanner(response)
-  local is_ok = response:headers():get(':status') == '200'
-  local scan_for_token = picked and is_ok and picked.first_token and token_scanner()
-  local facts = picked and is_ok and response:streamInfo():dynamicMetadata():get('trimtab.facts')
-  local scan_for_usage = facts and facts.arrived_ms and usage_scanner(response)
-  if not (has_events or scan_for_id or scan_for_token or scan_for_usage) then return end
-  local unfinished = '\n'
+  local scan = body_scanner(response, picked)
+  local report_activity = picked and picked.activity_ms and activity_reporter(response, tonumber(picked.activity_ms))
+  if not (scan or report_activity) then return end
   for chunk in response:bodyChunks() do
-    local bytes = chunk:getBytes(0, chunk:length())
-    if scan_for_token and (not has_events or scan_for_token(bytes)) then
-      scan_for_token = nil
-      report_progress(response)
-      if scan_for_usage then set_fact(response, 'ttft_ms', response:timestamp() - facts.arrived_ms) end
-    end
-    if scan_for_usage then scan_for_usage(bytes) end
-    if scan_for_id and not scan_for_id(bytes) then scan_for_id = nil end
-    if not (has_events or scan_for_id or scan_for_usage) then return end
-    local text = has_events and unfinished .. bytes or ''
-    unfinished = unfinished_event(text)
-    if #unfinished > LONGEST_EVENT_BYTES then
-      unfinished = unfinished:sub(-1)
-      text = text .. '\n'
-    end
-    local status = error_status(text)
-    if status then
-      response:streamInfo():dynamicMetadata():set('trimtab', 'error_event', status)
-      return
-    end
+    if report_activity then report_activity() end
+    if scan and not scan(chunk:getBytes(0, chunk:length())) then scan = nil end
+    if not (scan or report_activity) then return end
   end
 end

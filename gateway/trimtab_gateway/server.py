@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
-from trimtab_gateway.envoy import access_log, eds, first_token, health, upload_size
+from trimtab_gateway.envoy import access_log, activity, eds, first_token, health, upload_size
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.shutdown import drain
 from trimtab_gateway.envoy_config.feature import Features
@@ -58,6 +58,7 @@ def grpc_methods(picker: Picker) -> dict[bytes, Callable[[], GrpcStream]]:
     return {
         ext_proc.PATH: partial(Call, partial(ext_proc.handle, picker)),
         first_token.PATH: partial(first_token.FirstTokenStream, picker),
+        activity.PATH: partial(activity.ActivityStream, picker),
         upload_size.PATH: partial(upload_size.UploadSizeStream, picker),
         prefill.PATH: partial(prefill.PrefilledStream, picker),
         access_log.PATH: partial(access_log.AccessLogStream, directory),

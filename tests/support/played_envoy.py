@@ -7,7 +7,7 @@ from support.gateway_pools import Pools, number_of
 
 from trimtab_gateway.envoy import upload_size
 from trimtab_gateway.envoy.protos import ProcessingRequest, UploadSize
-from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, SERVED, UPLOAD_NAMESPACE
+from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, REPORTS_ACTIVITY, SERVED, UPLOAD_NAMESPACE
 from trimtab_gateway.envoy.replies import DESTINATION, FACTS
 from trimtab_gateway.stages import ext_proc
 
@@ -126,7 +126,17 @@ class Exchange:
             (o.header.raw_value.decode().partition(";")[0] for o in options if o.header.key == "set-cookie"), ""
         )
 
-    def respond(self, body=None, status=200, headers=None, *, chunks=None, served_by=None, first_attempt=""):
+    def respond(
+        self,
+        body=None,
+        status=200,
+        headers=None,
+        *,
+        chunks=None,
+        served_by=None,
+        first_attempt="",
+        reports_activity=False,
+    ):
         data, described = as_json(body)
         fields = {":status": str(status), **described, **(headers or {})}
         if first_attempt:
@@ -134,6 +144,7 @@ class Exchange:
         message = ProcessingRequest(response_headers={**header_list(fields), "end_of_stream": not (data or chunks)})
         metadata = message.metadata_context.filter_metadata.add(key="envoy.lb").value.fields
         metadata.add(key=FIRST_ATTEMPT).value.string_value = first_attempt
+        metadata.add(key=REPORTS_ACTIVITY).value.string_value = "yes" if reports_activity else ""
         served = metadata.add(key=SERVED)
         served.value.string_value = f"127.0.0.{served_by or self.server}:8000"
         self._envoy.send(message, self._stream)

@@ -132,8 +132,8 @@ class Routing(Section):
     )
     timeout: PositiveDuration | None = Field(
         None,
-        description="How long a server may take to begin its response to an inference request or a job's attempt, "
-        "before the gateway answers 504. Default: the gateway's --timeout.",
+        description="How long a server may be silent, before or within its response, until the gateway ends an "
+        "inference request or a job's attempt. Default: the gateway's --timeout.",
     )
     sticky: Literal["cookie", "address"] | None = Field(
         None, description="Keep each client of the gateway on one server, by a cookie or by its IP address."

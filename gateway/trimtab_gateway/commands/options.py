@@ -207,8 +207,8 @@ OPTIONS = {
         ),
         Option(
             "--timeout DURATION",
-            "end an inference request or a job's attempt with 504 if its server has not begun to respond after this "
-            "time, such as 90s; default: only an hour of silence ends a request",
+            "end an inference request or a job's attempt if its server is silent for this long, such as 90s, before "
+            "or within its response; default: an hour",
             has_variable=True,
             default="",
         ),

@@ -23,6 +23,7 @@ class Picker:
     Attributes:
         names_server: whether responses get a header that names their server.
         awaiting_first_token: what to call when Envoy reports a request's first token, by request id.
+        awaiting_activity: what to call when Envoy reports that a response goes on, by request id.
         awaiting_response_id: the requests whose stored response has begun, but whose id Envoy has yet to report.
         awaiting_prefill: what to call when Envoy reports the status of a remote prefill, by its id.
         passive_streams: for each open WebSocket or event stream that is not known to be work, by request id, whether
@@ -44,6 +45,7 @@ class Picker:
         self.allowed_origins = AllowedOrigins()
         self.body_budget = BodyBudget()
         self.awaiting_first_token: dict[str, Callable[[], None]] = {}
+        self.awaiting_activity: dict[str, Callable[[], None]] = {}
         self.awaiting_response_id: set[str] = set()
         self.awaiting_prefill: dict[str, Callable[[int], None]] = {}
         self.passive_streams: dict[str, bool] = {}

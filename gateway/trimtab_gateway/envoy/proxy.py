@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final, NamedTuple, NoReturn, Self
 
 from trimtab_gateway.envoy import replies
-from trimtab_gateway.envoy.body_modes import BodyModes, announced_modes
+from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED, STREAMED, BodyModes, announced_modes
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import (
     ProcessingRequest,
@@ -35,6 +35,8 @@ SERVED = "x-gateway-destination-endpoint-served"
 SUBSET = "x-gateway-destination-endpoint-subset"
 FIRST_ATTEMPT = "trimtab-first-attempt"
 """Metadata in which `attempts.lua` says why Envoy has retried: `refused` or `failed`."""
+REPORTS_ACTIVITY = "trimtab-reports-activity"
+"""Metadata in which `responses.lua` confirms that it will report the activity of a response's body."""
 UPLOAD_NAMESPACE = "trimtab.upload"
 """Metadata in which the bundled Envoy notes a request's arrival, client and cookies, and its body or that body's id."""
 _BODIES: Final = ("request_body", "response_body")
@@ -171,6 +173,11 @@ class Proxy:
         may_be_retry = headers.get("x-envoy-attempt-count") != "1"
         has_failed = may_be_retry and metadata_string(message.metadata_context, "envoy.lb", FIRST_ATTEMPT) == "failed"
         return ResponseHeaders(headers, status, served_by, not is_own_error, not head.end_of_stream, has_failed)
+
+    def shows_activity(self, message: ProcessingRequest) -> bool:
+        """Return whether the picker will learn that the body after these response headers keeps arriving."""
+        is_reported = bool(metadata_string(message.metadata_context, "envoy.lb", REPORTS_ACTIVITY))
+        return is_reported or (self.modes.are_announced and self.modes.response in (STREAMED, FULL_DUPLEX_STREAMED))
 
     # Replying
 

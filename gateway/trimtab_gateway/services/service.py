@@ -206,7 +206,7 @@ class Service:
 
     @property
     def timeout_seconds(self) -> float | None:
-        """How long a server may take to begin its response; None if there is no limit."""
+        """How long a server may be silent, before or within its response; None if there is no limit."""
         return self.pool.settings.timeout_seconds or self._shared.timeout_seconds
 
     @property

@@ -24,6 +24,7 @@ async def find_leaks(picker: Picker, interval_seconds: float) -> dict[str, int]:
 def _count_resources(picker: Picker) -> dict[str, int]:
     counts = Counter(
         assignments=len(picker.directory.shared.assignments),
+        timed_bodies=len(picker.awaiting_activity),
         deadlines=len(picker.wait_deadlines),
         bytes=picker.body_budget.used_bytes + picker.directory.proxy_buffers.used_bytes,
     )

@@ -119,6 +119,37 @@ def test_the_timeout_ends_inference_whose_response_has_not_begun(line, policy_se
 
 
 @pytest.mark.parametrize(
+    ("timeout_seconds", "response", "is_cut"),
+    [
+        pytest.param(20.0, {}, True, id="a stream"),
+        pytest.param(20.0, {"headers": {"content-length": "1000"}}, True, id="a small body"),
+        pytest.param(None, {}, False, id="no timeout"),
+        pytest.param(20.0, {"reports_activity": False}, False, id="a proxy that does not report"),
+        pytest.param(20.0, {"headers": {"content-length": "9000000"}}, False, id="a download"),
+        pytest.param(20.0, {"status": 101}, False, id="a socket"),
+    ],
+)
+def test_the_timeout_limits_each_silence_of_a_body(timeout_seconds, response, is_cut):
+    async def scenario(clock):
+        gateway = Gateway(clock, 1, timeout_seconds=timeout_seconds)
+        exchange = await hold(gateway, 1, PREDICT)
+        exchange.respond(**{"chunks": [b"audio"], "reports_activity": True, **response})
+        for _ in range(3):
+            await asyncio.sleep(21)  # a chunk at 1 s is not reported
+            for report_activity in gateway.picker.awaiting_activity.values():
+                report_activity()
+        assert exchange.error is None
+        await asyncio.sleep(23)
+        assert exchange.error == ("response_timeout" if is_cut else None)
+        exchange.end()
+        await asyncio.sleep(1)
+        assert +gateway.app.scheduler.metrics.failures == ({"timeout": 1} if is_cut else {})
+        assert not gateway.picker.awaiting_activity
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
     ("line", "seconds", "has_begun", "failures"),
     [
         pytest.param(PREDICT, 1, False, {"unanswered": 1}, id="the client gives up"),
