@@ -24,6 +24,8 @@ COPY --from=builder /opt/trimtab /opt/trimtab
 ENV PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 PATH=/opt/trimtab/bin:/usr/local/bin
 # glibc keeps what it has freed in pieces, by thread: memory would grow by a tenth in a day of odd answers.
 ENV MALLOC_ARENA_MAX=1 MALLOC_MMAP_THRESHOLD_=65536
+# Ports default to loopback elsewhere, which a published port would not reach.
+ENV IN_TRIMTAB_IMAGE=1
 USER 65532:65532
 # The controller, and `serve --listen=0.0.0.0:10000`, whose Envoy is in the environment.
 EXPOSE 8080 10000

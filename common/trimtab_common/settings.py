@@ -110,7 +110,11 @@ class Settings:
     shares: bool = setting(False, "Shard the policies across the replicas, coordinated through the Lease.")
     lease_namespace: str = setting("", "Namespace of the Lease; default: this pod's own.")
     identity: str = setting("", "This replica's name in the Lease; default: the pod's or the host's name.")
-    listen: str = setting("0.0.0.0:8080", "Address for the dashboard, /metrics, /healthz and /readyz.")
+    listen: str = setting(
+        "127.0.0.1:8080",
+        "Address for the dashboard, /metrics, /healthz and /readyz. In a pod or Trimtab's image, the default is "
+        "port 8080 on all interfaces.",
+    )
     journal: str = setting("", "Folder for decision records; default: none are kept on disk.")
     log_format: str = setting("auto", "Log format.", choices=("auto", "json", "console"))
     log_level: str = setting("info", "Minimum log level.", choices=("debug", "info", "warning", "error"))
@@ -127,7 +131,7 @@ class Settings:
             ours = name.startswith("TRIMTAB_") and not _SERVICE_LINK.search(name)
             if ours and name.removeprefix("TRIMTAB_").lower() not in known:
                 raise ConfigError(f"{name}: no such setting; `trimtab run --help` lists them")
-        values: dict[str, Any] = {}
+        values: dict[str, Any] = {"listen": "0.0.0.0:8080"} if is_in_container(environ) else {}
         for f in fields(cls):
             given = flags.get(f.name)
             raw = given if given is not None else environ.get(env_var_name(f.name))
@@ -144,6 +148,11 @@ class Settings:
         """Return the `listen` setting as a host and a port."""
         host, _, port = self.listen.rpartition(":")
         return host.strip("[]"), int(port)
+
+
+def is_in_container(environ: Mapping[str, str] = os.environ) -> bool:
+    """Return whether this is a pod or Trimtab's image, where nothing outside could reach a port on loopback."""
+    return bool(environ.get("KUBERNETES_SERVICE_HOST") or environ.get("IN_TRIMTAB_IMAGE"))
 
 
 def env_var_name(name: str) -> str:

@@ -17,6 +17,7 @@ import yaml
 
 from trimtab import __version__
 from trimtab_common.policy.load import load_paths
+from trimtab_common.settings import is_in_container
 
 ROOT = Path(__file__).parents[2]
 DATA = ("manifests/", "policies/")
@@ -59,6 +60,9 @@ class TestDockerfile:
         assert of("ARG") == ["PYTHON=python:3.13-slim"]
         assert [rest.split()[0] for rest in of("FROM")] == ["${PYTHON}"] * 2
         assert "3.13" in (ROOT / "pyproject.toml").read_text()
+
+    def test_image_lets_its_ports_be_published(self):
+        assert is_in_container(dict(pair.split("=", 1) for rest in of("ENV", 1) for pair in rest.split()))
 
     def test_image_runs_as_a_numeric_non_root_user(self):
         (user,) = of("USER", 1)

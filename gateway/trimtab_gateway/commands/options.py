@@ -340,7 +340,7 @@ OPTIONS = {
         Option("--envoy-workers NUMBER", "Envoy's threads; default: one for each core, up to 16", only=SERVE, type=int),
         Option(
             "--envoy-config FILE",
-            "the envoy.yaml to start from; default: the shipped one",
+            "the envoy.yaml to start from; default: the shipped one, on loopback outside a pod and Trimtab's image",
             only=GATEWAY,
             has_variable=True,
         ),

@@ -177,7 +177,7 @@ def test_help_lists_the_allowed_values_of_a_setting(command):
     told = " ".join(command("run", "--help").stdout.split())
     assert "kubeconfig, off. [TRIMTAB_KUBERNETES]" in told
     assert "One of auto, json, console. [TRIMTAB_LOG_FORMAT]" in told
-    assert "[TRIMTAB_LISTEN] default: 0.0.0.0:8080" in told
+    assert "[TRIMTAB_LISTEN] default: 127.0.0.1:8080" in told
     assert "--listen" not in command("plan", "--help").stdout, "of no use there"
 
 

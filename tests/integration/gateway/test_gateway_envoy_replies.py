@@ -12,7 +12,7 @@ from support.eventually import PATIENCE_SECONDS, eventually
 from lab.gateway import CONFIG, start_plain_envoy, write_servers
 from lab.ports import free_port
 from trimtab_gateway.envoy_config.config import EnvoyConfig, extension
-from trimtab_gateway.envoy_config.dual_stack import listen_on_both_families
+from trimtab_gateway.envoy_config.interfaces import listen_on_both_families
 
 
 def cluster_at(name, port):

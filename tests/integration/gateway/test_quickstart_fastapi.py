@@ -1,4 +1,4 @@
-"""Follows "Add the controller" in docs/serve.md on free ports: its Prometheus job, its edit and its six commands."""
+"""Follows "Add the controller" in docs/serve.md on free ports: its Prometheus job, its edit and its commands."""
 
 import os
 import re
@@ -28,12 +28,11 @@ ENVOY = Path("manifests/components/gateway/envoy.yaml")
 
 def test_fastapi_quickstart_ends_with_a_load_balanced_request(tmp_path):
     *commands, request = re.findall(r"^\$ (.*)", PAGE, re.MULTILINE)
-    assert len(commands) == 5
+    assert len(commands) == 6
     (job,) = yaml.safe_load(re.search(r"```yaml\n(.*?)```", PAGE, re.DOTALL)[1])
     ports = {"10000": free_port(), "9002": free_port(), "9901": free_port()}
     config = re.sub(r"\b(10000|9002|9901)\b", lambda found: str(ports[found[1]]), (ROOT / ENVOY).read_text())
-    (tmp_path / ENVOY).parent.mkdir(parents=True)
-    (tmp_path / ENVOY).write_text(config)
+    (tmp_path / "free-ports.yaml").write_text(config.replace("address: 0.0.0.0", "address: 127.0.0.1"))
     with ExitStack() as stack:
         servers = [stack.enter_context(Exporters(docs="a model")) for _ in range(2)]
         for server in servers:
@@ -65,8 +64,9 @@ def test_fastapi_quickstart_ends_with_a_load_balanced_request(tmp_path):
             return requests.get(url, params=query, timeout=PATIENCE_SECONDS).json()["data"]["result"]
 
         eventually(scraped)
+        flags = f"--listen=127.0.0.1:{ports['9002']} --envoy-config=free-ports.yaml"
         for command in commands:
-            here = command.replace("trimtab gateway", f"trimtab gateway --listen=127.0.0.1:{ports['9002']}")
+            here = command.replace("trimtab gateway", f"trimtab gateway {flags}")
             if here.endswith(" &"):
                 policy = tmp_path / "fleet/default.model-service.yaml"
                 policy.write_text(policy.read_text().replace("mode: observe", "mode: enforce"))

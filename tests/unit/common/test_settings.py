@@ -14,8 +14,21 @@ def test_a_flag_wins_over_a_variable_and_a_variable_over_the_default():
     assert (settings.redis_url, settings.prometheus_url, settings.listen) == (
         "redis://b:2/0",
         "http://p:1",
-        "0.0.0.0:8080",
+        "127.0.0.1:8080",
     )
+
+
+@pytest.mark.parametrize(
+    ("environ", "listen"),
+    [
+        pytest.param({}, "127.0.0.1:8080", id="a machine"),
+        pytest.param({"KUBERNETES_SERVICE_HOST": "10.0.0.1"}, "0.0.0.0:8080", id="a pod"),
+        pytest.param({"IN_TRIMTAB_IMAGE": "1"}, "0.0.0.0:8080", id="the image"),
+        pytest.param({"IN_TRIMTAB_IMAGE": "1", "TRIMTAB_LISTEN": "[::1]:80"}, "[::1]:80", id="a given address"),
+    ],
+)
+def test_the_controller_listens_on_all_interfaces_only_in_a_container(environ, listen):
+    assert Settings.load({}, environ).listen == listen
 
 
 @pytest.mark.parametrize(

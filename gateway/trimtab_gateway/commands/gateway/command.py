@@ -17,7 +17,7 @@ from trimtab.balancer.shared_state import SharedState
 from trimtab_common.errors import ConfigError, TrimtabError
 from trimtab_common.logs import configure
 from trimtab_common.redis_connection import asyncio_connector
-from trimtab_common.settings import check_secret_path, env_var_name
+from trimtab_common.settings import check_secret_path, env_var_name, is_in_container
 from trimtab_gateway.commands.gateway.cluster import find_cluster
 from trimtab_gateway.commands.gateway.job_options import find_supervisor
 from trimtab_gateway.commands.gateway.picker import (
@@ -29,8 +29,8 @@ from trimtab_gateway.commands.gateway.picker import (
 )
 from trimtab_gateway.commands.gateway.policies import PolicyFolder
 from trimtab_gateway.envoy_config.config import CONFIG_FILE
-from trimtab_gateway.envoy_config.dual_stack import listen_on_both_families
 from trimtab_gateway.envoy_config.feature import Features
+from trimtab_gateway.envoy_config.interfaces import listen_on_both_families, listen_on_loopback
 from trimtab_gateway.envoy_config.retransmissions import limit_retransmissions
 from trimtab_gateway.grpc.tls import certificate
 from trimtab_gateway.server import ListenError, serve
@@ -117,7 +117,10 @@ def _render_envoy_config(arguments: argparse.Namespace, features: Features) -> N
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         config = features.apply(shipped, folder)
-        listen_on_both_families(config)
+        if arguments.envoy_config or is_in_container():
+            listen_on_both_families(config)
+        else:
+            listen_on_loopback(config)
         limit_retransmissions(config)
         features.finish(config)
         config.save()

@@ -1,6 +1,8 @@
 """The listener's options."""
 
 import pytest
+import yaml
+from support.pages import ROOT
 
 from trimtab_controller.cli import main
 
@@ -33,3 +35,22 @@ def test_serve_warns_beyond_loopback_without_keys(tmp_path, monkeypatch, capsys,
         monkeypatch.setenv("TRIMTAB_API_KEYS_FILE", str(tmp_path / "keys"))
     assert main(["serve", "127.0.0.1:1", f"--listen={host}:0"]) == 0
     assert capsys.readouterr().err.count("without API keys") == warns
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "is_private"),
+    [
+        pytest.param("KUBERNETES_SERVICE_HOST", "", True, id="a machine"),
+        pytest.param("KUBERNETES_SERVICE_HOST", "10.0.0.1", False, id="a pod"),
+        pytest.param("IN_TRIMTAB_IMAGE", "1", False, id="the image"),
+        pytest.param(
+            "TRIMTAB_ENVOY_CONFIG", f"{ROOT}/manifests/components/gateway/envoy.yaml", False, id="a given file"
+        ),
+    ],
+)
+def test_envoy_listens_on_loopback_by_default_outside_a_container(tmp_path, monkeypatch, variable, value, is_private):
+    monkeypatch.setenv(variable, value)
+    assert main(["gateway", "a/b", "--kubernetes=off", "--render-only", f"--envoy-dir={tmp_path}"]) == 0
+    config = yaml.safe_load((tmp_path / "envoy.yaml").read_text())
+    parts = (config["admin"], config["static_resources"]["listeners"][0])
+    assert [part["address"]["socket_address"]["address"] == "127.0.0.1" for part in parts] == [is_private] * 2
