@@ -311,7 +311,7 @@ OPTIONS = {
         ),
         Option(
             "--jobs-headers NAMES",
-            "further request headers to store with a job, separated by commas",
+            "store these headers even if they look like credentials, separated by commas",
             has_variable=True,
         ),
         Option(

@@ -76,7 +76,8 @@ class StoredRequest:
 
     Attributes:
         origin: the scheme and host to which it was submitted, as in `https://api.example`, if known.
-        client: the headers with its client's address and session. A repeated submission may have others.
+        client: its client's address, session and own headers. A repeated submission may have others.
+        dropped_headers: the names of the headers that were not stored.
         file: holds the body instead of `body`.
     """
 
@@ -87,6 +88,7 @@ class StoredRequest:
     origin: str = ""
     file: BodyFile | None = None
     client: dict[str, str] = field(default_factory=dict)
+    dropped_headers: tuple[str, ...] = ()
 
     @property
     def size(self) -> int:
@@ -107,6 +109,8 @@ class StoredRequest:
             head["origin"] = self.origin
         if self.client:
             head["client"] = self.client
+        if self.dropped_headers:
+            head["dropped_headers"] = self.dropped_headers
         return b"%b\n%b" % (_format_head(head, self.file), self.body)
 
     @classmethod
@@ -115,7 +119,9 @@ class StoredRequest:
         line, _, body = payload.partition(b"\n")
         head, file = _parse_head(line)
         client = head.get("client", {})
-        return cls(head["target"], head["headers"], body, head["webhook"], head.get("origin", ""), file, client)
+        dropped = tuple(head.get("dropped_headers", ()))
+        origin = head.get("origin", "")
+        return cls(head["target"], head["headers"], body, head["webhook"], origin, file, client, dropped)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +132,7 @@ class StoredResponse:
         headers: may be a multidict, with repeated names.
         error: how a stream, or the work behind the response, failed despite its status.
         file: holds the body instead of `body`.
+        dropped_headers: those of its request, which is deleted when the job succeeds.
     """
 
     status: int
@@ -133,6 +140,7 @@ class StoredResponse:
     body: bytes
     error: str = ""
     file: BodyFile | None = None
+    dropped_headers: tuple[str, ...] = ()
 
     @property
     def size(self) -> int:
@@ -151,6 +159,8 @@ class StoredResponse:
         head = {"status": self.status, "headers": summary}
         if self.error:
             head["error"] = self.error[:MAX_SUMMARY_CHARACTERS]
+        if self.dropped_headers:
+            head["dropped_headers"] = self.dropped_headers
         pairs = list(headers.items())
         line = _format_head(head if headers == summary else {**head, "all_headers": pairs}, self.file)
         if len(line) > RESULT_HEAD_BYTES:
@@ -167,4 +177,5 @@ class StoredResponse:
             header_line, is_complete, body = body.partition(b"\n")
             if is_complete:
                 headers = json.loads(header_line)
-        return cls(head["status"], CIMultiDict(headers), body, head.get("error", ""), file)
+        dropped = tuple(head.get("dropped_headers", ()))
+        return cls(head["status"], CIMultiDict(headers), body, head.get("error", ""), file, dropped)

@@ -180,9 +180,11 @@ class Gateway:
         if request.origin:
             headers["x-forwarded-proto"], _, headers["host"] = request.origin.partition("://")
         reply = await self._post(request, headers, _JOB_TIMEOUT)
+        reply = replace(reply, response=replace(reply.response, dropped_headers=request.dropped_headers))
         if reply.check is None or reply.was_reset or not (reply.response.is_success or reply.is_rejection):
             return reply
-        kept = {name: value for name, value in request.headers.items() if not name.startswith(_NOT_FOR_POLLS)}
+        stored_headers = request.client | request.headers
+        kept = {name: value for name, value in stored_headers.items() if not name.startswith(_NOT_FOR_POLLS)}
         poll = partial(self._poll, kept | headers | {SERVICE_HEADER: reply.check.policy})
         read_document = partial(_read_document, poll, reply.check.engine)
         if reply.is_rejection:

@@ -29,7 +29,7 @@ class JobOptions:
         has_final_errors: whether a server's error is the result at once, unless it is 429, 502 or 503.
         has_api_keys: whether Envoy authenticates the tenants.
         operators: who may list and control all jobs if it does not.
-        kept_headers: the request headers to store, in addition to the standard ones.
+        kept_headers: the request headers to store even if they look like credentials.
         model_field_routes: the profiles' routes that name their model in a field of their own.
         webhook_urls: the URLs below which a webhook may be.
         state_dir: the folder of the private Redis, which also holds large bodies; empty with a shared Redis.

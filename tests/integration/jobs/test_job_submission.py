@@ -55,12 +55,14 @@ def test_a_post_without_the_preference_is_answered_directly(shared):
     assert shared.call("POST", "/predict", data=b"now").content == b"now"
 
 
-def test_only_listed_headers_reach_the_server(shared):
+def test_a_jobs_headers_reach_the_server_and_it_names_the_dropped_credentials(shared):
     headers = {"X-Seed": "7", "Authorization": "Bearer sk-1", "X-Auth-Token": "secret", "Content-Encoding": "gzip"}
-    accepted = shared.post(headers=headers, data=(body := gzip.compress(b"text")))
+    accepted = shared.post(headers=headers | {"X-Voice": "anna"}, data=(body := gzip.compress(b"text")))
     assert "not stored" in accepted.json()["warning"]
-    shared.wait(accepted.headers["Location"])
+    job = shared.wait(accepted.headers["Location"])
+    assert accepted.json()["dropped_headers"] == job["dropped_headers"] == ["authorization", "x-auth-token"]
     seen = shared.server.requests[-1]
+    assert (seen.headers["X-Voice"], seen.headers["X-Request-Id"]) == ("anna", accepted.headers["X-Request-Id"])
     assert (seen.headers["X-Seed"], seen.headers["Content-Encoding"], seen.body) == ("7", "gzip", body)
     assert not {"authorization", "x-auth-token", "prefer", "x-trimtab-job"} & {name.lower() for name in seen.headers}
 

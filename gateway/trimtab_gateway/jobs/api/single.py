@@ -30,7 +30,7 @@ from trimtab_gateway.jobs.errors import ApiError, invalid, not_found
 from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, StoredRequest, StoredResponse
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.options import JobOptions
-from trimtab_gateway.jobs.status import describe_job
+from trimtab_gateway.jobs.status import describe_dropped, describe_job
 from trimtab_gateway.jobs.storage.room import Work
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.jobs.webhooks.delivery import WEBHOOK_HEADER, Webhooks
@@ -83,9 +83,10 @@ class JobApi:
         with self._submissions.buffer() as body:
             stored = await self._submissions.read(request, body, webhook)
             job = await self._store(request, stored, priority, deadline)
+        dropped = describe_dropped(stored.dropped_headers)
         del stored, body  # the wait may be long
         await self._wait(request, job)
-        document = await self._describe(request, job)
+        document = await self._describe(request, job) | dropped
         if any(name in request.headers for name in KEY_HEADERS):
             document["warning"] = "Your API key is not stored. If the servers need one, use --server-keys-file."
         headers = {"Location": f"{JOBS_PATH}/{document['id']}", "Preference-Applied": "respond-async"}
@@ -221,7 +222,9 @@ class JobApi:
         owner = job.queue_id.partition("@")[2]
         url = result_url(job_id, owner, caller_of(request, self._options))
         about = {"service": job.policy, "tenant": owner or None, "batch": None, "result_url": url}
-        return describe_job(job_id, await self._read_status(job)) | about
+        status = await self._read_status(job)
+        payload = b"" if status.result else await self._storage.read_payload(*job)
+        return describe_job(job_id, status, payload) | about
 
     async def _read_status(self, job: JobRef, result_bytes: int | None = RESULT_HEAD_BYTES) -> Status:
         """Return a job's status. Raise `ApiError` if it is unknown."""

@@ -1,4 +1,4 @@
-"""Turns an HTTP request into a job. Only listed headers are stored, because any other may hold a credential."""
+"""Turns an HTTP request into a job."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from aiohttp import web
 
 from trimtab.integrations.target import SESSION_HEADER
 from trimtab_gateway.envoy_config.trusted_proxies import FORWARDED_FOR
+from trimtab_gateway.jobs.api.own_headers import AFFINITY_COOKIE, is_text, split_own_headers
 from trimtab_gateway.jobs.errors import ApiError, full, invalid, too_large
 from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.options import JobOptions
@@ -32,15 +33,15 @@ KEPT_HEADERS = (
     *("anthropic-beta", "anthropic-version", "inference-header-content-length", "openai-beta"),
     *(SESSION_HEADER, *CALLER_HEADERS),
 )
+"""These are part of a job's identity. Any other may differ in a repeated submission, as a trace's id does."""
 _KEY_PARAMETER = re.compile(r"(x[-_]?)?api[-_]?key|access[-_]?token", re.IGNORECASE)
-_AFFINITY_COOKIE = re.compile(r"\btrimtab-[0-9a-f]+=[0-9a-f]+")
 _BOUNDARY = re.compile(r"""^\s*multipart/.*?boundary="?([^";]+)""", re.IGNORECASE)
 
 
 def kept_headers(request: web.Request, names: tuple[str, ...]) -> dict[str, str]:
     """Return those of these headers that a request has. Raise `ApiError` if one could not be sent again."""
     headers = {name: request.headers[name] for name in names if name in request.headers}
-    if unreadable := [name for name, value in headers.items() if not value.replace("\t", " ").isprintable()]:
+    if unreadable := [name for name, value in headers.items() if not is_text(value)]:
         raise invalid(f"The header {unreadable[0]} is not UTF-8 text.")
     return headers
 
@@ -57,7 +58,7 @@ def client_of(request: web.Request) -> dict[str, str]:
     """Return the headers that lead a job to its client's server. Of the cookies, these are only the gateway's own."""
     # Envoy puts the client's address last. Any entry before that is the client's own claim.
     address = ",".join(request.headers.getall(FORWARDED_FOR, ())).rpartition(",")[2].strip()
-    cookies = "; ".join(_AFFINITY_COOKIE.findall(";".join(request.headers.getall("cookie", ()))))
+    cookies = "; ".join(AFFINITY_COOKIE.findall(";".join(request.headers.getall("cookie", ()))))
     headers = {FORWARDED_FOR: address, "cookie": cookies, **kept_headers(request, (SESSION_HEADER,))}
     return {name: value for name, value in headers.items() if value}
 
@@ -90,6 +91,7 @@ class Submissions:
             message = "The query holds an API key, and a job never stores one. Use --server-keys-file."
             raise invalid(message, "server_key_required")
         headers = kept_headers(request, self._header_names)
+        own = split_own_headers(request.headers.items(), self._header_names)
         while max(len(body), request.content_length or 0) <= MAX_BODY_BYTES:
             try:
                 async with asyncio.timeout(STALL_SECONDS):
@@ -98,7 +100,13 @@ class Submissions:
                 raise stalled() from None
             if not chunk:
                 stored = StoredRequest(
-                    request.raw_path, headers, bytes(body), webhook, origin_of(request), client=client_of(request)
+                    request.raw_path,
+                    headers,
+                    bytes(body),
+                    webhook,
+                    origin_of(request),
+                    client=own.kept | client_of(request),
+                    dropped_headers=own.dropped,
                 )
                 return _with_stable_boundary(stored)
             body += chunk

@@ -17,6 +17,7 @@ from aiohttp import web
 
 from trimtab.errors import IdReused
 from trimtab_gateway.jobs.api.caller import caller_of
+from trimtab_gateway.jobs.api.own_headers import split_own_headers
 from trimtab_gateway.jobs.api.submission import (
     CALLER_HEADERS,
     STALL_SECONDS,
@@ -43,6 +44,8 @@ from trimtab_gateway.jobs.webhooks.delivery import WEBHOOK_HEADER, Webhooks
 from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
 
 MAX_PAGE_SIZE = 10_000
+_NOT_FOR_LINES = ("accept", "content-encoding", "content-type", "traceparent", "tracestate", "x-request-id")
+"""These describe only the call that creates a batch. vLLM also refuses two requests with one id."""
 
 log = logging.getLogger("gateway")
 
@@ -178,6 +181,7 @@ class BatchApi:
         fields = parse_batch_options(await _read_json(request), self._options.keep_seconds)
         fields["webhook"] = self._webhooks.check_url(request.headers.get(WEBHOOK_HEADER, ""))
         fields["headers"] = kept_headers(request, (*CALLER_HEADERS, *self._options.kept_headers))
+        own = split_own_headers(request.headers.items(), (*fields["headers"], *_NOT_FOR_LINES))
         owner = caller_of(request, self._options).tenant
         now = int(self._store.clock.time())
         return {
@@ -185,7 +189,8 @@ class BatchApi:
             "id": self._store.new_id(BATCH_PREFIX),
             "owner": owner,
             "origin": origin_of(request),
-            "client": client_of(request),
+            "client": own.kept | client_of(request),
+            "dropped_headers": own.dropped,
             "idempotency_key": _idempotency_key(request, owner),
             "digest": _digest(fields),
             "status": "validating",

@@ -13,6 +13,7 @@ from trimtab_common.policy.quantity import duration_seconds
 from trimtab_gateway.jobs.batches.usage import describe_usage
 from trimtab_gateway.jobs.errors import invalid
 from trimtab_gateway.jobs.formats import to_json
+from trimtab_gateway.jobs.status import describe_dropped
 
 MAX_FIELD_BYTES = 16_384
 """Holds OpenAI's 16 pairs of metadata. A batch is read several times a second, so it must stay small."""
@@ -47,6 +48,7 @@ def describe_batch(batch: Record) -> dict[str, Any]:
         "last_error": batch.get("last_error"),
         "usage": describe_usage(batch),
         "tenant": batch["owner"] or None,
+        **describe_dropped(batch.get("dropped_headers", ())),
     }
 
 

@@ -445,3 +445,8 @@ def test_the_command_says_that_running_jobs_may_still_wait_for_a_slot(play, comm
     assert "next in line for a slot" not in command("")[1]
     play(lambda desk: desk.step(1))
     assert "next in line for a slot" in command("")[1]
+
+
+def test_a_queued_job_names_its_dropped_headers(play):
+    job = play(lambda desk: desk.submit(RED | {"X-Auth-Token": "secret"}))
+    assert play(lambda desk: desk.call(f"GET /{job}", RED))[1]["dropped_headers"] == ["x-auth-token"]

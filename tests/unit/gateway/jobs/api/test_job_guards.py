@@ -8,13 +8,15 @@ from aiohttp.test_utils import make_mocked_request
 
 from trimtab_gateway.jobs.api.submission import Submissions
 from trimtab_gateway.jobs.errors import ApiError
+from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.webhooks.delivery import Webhooks
 
 
-def read(target, headers=None):
+def read(target, headers=None, **options):
     async def run():
-        return await Submissions(JobOptions()).read(make_mocked_request("POST", target, headers), bytearray(), "")
+        request = make_mocked_request("POST", target, headers)
+        return await Submissions(JobOptions(**options)).read(request, bytearray(), "")
 
     return asyncio.run(run())
 
@@ -29,6 +31,47 @@ def test_a_key_in_the_query_is_refused(name):
 def test_a_key_in_a_header_is_not_stored():
     stored = read("/predict?seed=1", {"Authorization": "Bearer secret", "Content-Type": "text/plain"})
     assert (stored.target, stored.headers) == ("/predict?seed=1", {"content-type": "text/plain"})
+
+
+@pytest.mark.parametrize(
+    "name", ["x-voice", "serve_multiplexed_model_id", "x-author", "x-max-tokens", "x-keyframes", "x-forwarded-user"]
+)
+def test_an_own_header_is_stored_and_may_differ_in_a_repeated_submission(name):
+    stored = StoredRequest.unpack(read("/predict", [(name, "a"), (name.upper(), "b")]).pack())
+    assert (stored.client, stored.dropped_headers) == ({name: "a, b"}, ())
+    assert stored.digest == read("/predict").digest
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *((name, "hush") for name in ("authorization", "proxy-authorization", "x-goog-api-key", "apikey", "x-auth")),
+        *((name, "hush") for name in ("x-amz-security-token", "cf-access-client-secret", "x-password", "x-session")),
+        ("cookie", "login=hush; trimtab-1a=2b"),
+        ("x-upstream", "Bearer hush"),
+        ("x-identity", "eyJhbGciOi.hush.c2ln"),
+        ("referer", "https://app.example/?api_key=hush"),
+        ("x-not-text", "hush\x85"),
+    ],
+)
+def test_a_credential_is_dropped_and_named(name, value):
+    payload = read("/predict", {name: value}).pack()
+    assert b"hush" not in payload
+    assert StoredRequest.unpack(payload).dropped_headers == (name,)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["Prefer", "Idempotency-Key", "Accept-Encoding", "X-Trimtab-Job", "X-Trimtab-Key-Digest", "X-Envoy-Retry-On"],
+)
+def test_a_header_for_the_gateway_is_neither_stored_nor_named(name):
+    stored = read("/predict", {name: "1"})
+    assert (stored.headers, stored.client, stored.dropped_headers) == ({}, {}, ())
+
+
+def test_a_named_header_is_stored_although_it_looks_like_a_credential():
+    stored = read("/predict", {"X-Cache-Key": "7", "Cookie": "trimtab-1a=2b"}, kept_headers=("x-cache-key",))
+    assert (stored.headers, stored.dropped_headers) == ({"x-cache-key": "7"}, ())
 
 
 def test_only_an_allowed_webhook_is_accepted():
