@@ -287,7 +287,11 @@ OPTIONS = {
         ),
     ),
     "jobs": (
-        Option("--jobs-keep DURATION", "how long results, files and batches are kept; default: 24h", has_variable=True),
+        Option(
+            "--jobs-keep DURATION",
+            "how long results, uploads and fetched batch outputs are kept; default: 24h",
+            has_variable=True,
+        ),
         Option(
             "--jobs-max-backlog NUMBER",
             "the most queued jobs, and lines of batches; default: 100000",

@@ -149,6 +149,10 @@ class BatchApi:
             response.force_close()
         except ConnectionError:  # the client has left
             response.force_close()
+        else:
+            if request.transport and not request.transport.is_closing():
+                with suppress(*STORAGE_ERRORS):  # the file then keeps its longer life
+                    await self._store.release_output(file)
         return response
 
     async def _delete_file(self, request: web.Request) -> web.Response:

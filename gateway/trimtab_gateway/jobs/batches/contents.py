@@ -125,6 +125,7 @@ class Contents:
 
     async def delete(self, file: Record) -> None:
         """Delete a file and free its room. With a batch's last output file, its lines leave the list of jobs."""
+        await self._store.release_output(file)
         await self.discard(file["id"])
         await self.bodies.sweep()
         if file["purpose"] != "batch_output":

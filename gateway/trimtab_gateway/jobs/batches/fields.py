@@ -18,7 +18,7 @@ from trimtab_gateway.jobs.status import describe_dropped
 MAX_FIELD_BYTES = 16_384
 """Holds OpenAI's 16 pairs of metadata. A batch is read several times a second, so it must stay small."""
 MAX_EXPIRY_SECONDS = 30 * 86_400
-"""As in OpenAI's service. A longer `--jobs-keep` raises it."""
+"""Also how long an unfetched output stays, as in OpenAI's service. A longer `--jobs-keep` raises it."""
 FILE_OPTIONS = ("file", "purpose", "expires_after", "expires_after[anchor]", "expires_after[seconds]")
 _BATCH_OPTIONS = ("input_file_id", "endpoint", "completion_window", "metadata", "output_expires_after")
 _ENDPOINT = re.compile(r"(/[\w.:~-]+)+/?", re.ASCII)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_gateway.jobs.batches.fields import Record
+from trimtab_gateway.jobs.batches.fields import MAX_EXPIRY_SECONDS, Record
 from trimtab_gateway.jobs.batches.output import Entry
 from trimtab_gateway.jobs.formats import VERSION, UnknownFormat, to_json
 from trimtab_gateway.jobs.storage.store import Storage
@@ -66,6 +66,7 @@ class BatchStore:
         self._create_script = self._redis.register_script(Path(__file__).with_name("create.lua").read_bytes())
         self._update_script = self._redis.register_script(Path(__file__).with_name("update.lua").read_bytes())
         self._charge_script = Path(__file__).with_name("charge.lua").read_bytes()
+        self._release_script = Path(__file__).with_name("release.lua").read_bytes()
 
     def new_id(self, prefix: str) -> str:
         """Return an id that cannot be guessed, and that sorts by its time of creation."""
@@ -208,9 +209,18 @@ class BatchStore:
 
     async def close_batch(self, batch: Record, status: str) -> None:
         """Publish a batch's output files together with its last status, unless its status has changed."""
-        file_seconds = batch.get("output_seconds") or self._keep_seconds
+        file_seconds = batch.get("output_seconds") or max(MAX_EXPIRY_SECONDS, self._keep_seconds)
+        awaits_download = int(not batch.get("output_seconds"))
         now = int(self.clock.time())
-        await self.update(batch["id"], batch["status"], "close", status, now, file_seconds, batch["owner"])
+        await self.update(
+            batch["id"], batch["status"], "close", status, now, file_seconds, batch["owner"], awaits_download
+        )
+
+    async def release_output(self, file: Record) -> None:
+        """Keep an output file and its batch only as long as a result, unless the batch has set an expiry."""
+        if file.get("is_unfetched"):
+            key = self._key("file", file["id"])
+            await self._redis.eval(self._release_script, 1, key, int(self.clock.time()), self._keep_seconds)
 
     async def retire_batch(self, batch: Record) -> None:
         """Let an ended batch expire, but not before its output files."""
