@@ -34,6 +34,10 @@ RECORD_BYTES = 1024
 """What Redis appends for a job besides its body. It is an estimate, which the next reading corrects."""
 REWRITE_SECONDS = 5.0
 """The least time between two rewrites of Redis's file on a full disk. Each costs a fork and a copy of the data."""
+PURGE_SECONDS = 1800.0
+"""The interval of the rewrites that remove deleted data from that file. It leaves time for a slow one within an hour."""
+FIRST_PURGE_SECONDS = 60.0
+"""The first comes early, so that restarts cannot keep postponing it, but not while the gateway is starting."""
 
 log = logging.getLogger("gateway")
 
@@ -134,6 +138,7 @@ class Room:
         self._outage_log = OutageLog(log)
         self._rewritten_at = -math.inf
         self._rewritten_data_bytes = 0
+        self._purge_at: float | None = None
 
     def has_room(self, work: Work, size: int = 0) -> bool:
         """Return whether a kind of work may write this many bytes."""
@@ -195,7 +200,7 @@ class Room:
         """Have Redis rewrite its file if that frees space, since a deletion only appends. May raise `RedisError`."""
         now = asyncio.get_running_loop().time()
         usage = self._usage
-        if now - self._rewritten_at < REWRITE_SECONDS or (usage.disk_free_bytes or 0) <= usage.data_bytes:
+        if now - self._rewritten_at < REWRITE_SECONDS or not self._has_room_for_copy:
             return
         file = await self._database.redis.info("persistence")
         appended_bytes = file.get("aof_current_size", 0) - file.get("aof_base_size", 0)
@@ -205,3 +210,19 @@ class Room:
             self._rewritten_data_bytes = usage.data_bytes
             with suppress(ResponseError):  # one is in progress
                 await self._database.redis.bgrewriteaof()
+
+    async def purge(self) -> None:
+        """Have the private Redis rewrite its file regularly, since deleted prompts stay in it. May raise `RedisError`."""
+        now = asyncio.get_running_loop().time()
+        if self._purge_at is None:
+            self._purge_at = now + FIRST_PURGE_SECONDS
+        if now < self._purge_at or not self._has_room_for_copy:
+            return
+        with suppress(ResponseError):  # one is in progress, and may have missed a deletion, so the next call repeats
+            await self._database.redis.bgrewriteaof()
+            self._purge_at = now + PURGE_SECONDS
+
+    @property
+    def _has_room_for_copy(self) -> bool:
+        """Whether Redis is private, and its disk can hold a rewritten file."""
+        return (self._usage.disk_free_bytes or 0) > self._usage.data_bytes
