@@ -21,7 +21,7 @@ _CREDENTIAL_NAME = re.compile(
     r"|(cert|keys?|otp|pass|pwd|session|sig|token)$|(key|token)[-_.0-9]"
 )
 _CREDENTIAL_VALUE = re.compile(
-    r"^(bearer \S+|basic [a-z0-9+/=]{12,}|(sk-|hf_)[\w-]{16,})$|\beyJ[\w-]+\.[\w-]+\."
+    r"^(bearer \S+|basic [a-z0-9+/=]{12,}|(sk-|hf_)[\w-]{16,})$|(?<![\w-])eyJ[\w-]+\.[\w-]+\."
     r"|[?&][\w-]{0,20}(key|token|secret|password)=",
     re.IGNORECASE,
 )
