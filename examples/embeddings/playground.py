@@ -82,7 +82,7 @@ def _start_gateway(stack, folder, environment):
     (folder / "envoy.yaml").write_text(config)
 
     picker = [PROGRAMS / "trimtab", "gateway", f"{NAMESPACE}/{SERVICE}", "--jobs", "--server-header"]
-    picker += ["--kubernetes=off", f"--listen=127.0.0.1:{picker_port}"]
+    picker += ["--jobs-operators=local", "--kubernetes=off", f"--listen=127.0.0.1:{picker_port}"]
     picker += [f"--envoy-config={folder}/envoy.yaml", f"--envoy-dir={folder}/envoy"]
     ready = tcp_ready("127.0.0.1", picker_port)
     stack.enter_context(Process.start("the picker", picker, log=folder / "picker.log", env=environment, ready=ready))

@@ -159,7 +159,8 @@ def test_a_sleeping_llamacpp_is_woken_only_by_a_request_for_it(servers):
 
 def test_openais_sdk_runs_and_cancels_batches_on_llamacpp(servers):
     url = servers.start_llamacpp("--model", str(servers.write_model("tiny")), "--alias", "tiny")
-    gateway = servers.enter_context(Serve(servers.folder / "serve.log", url, "--jobs", f"--state-dir={servers.folder}"))
+    flags = ["--jobs", "--jobs-operators=local", f"--state-dir={servers.folder}"]
+    gateway = servers.enter_context(Serve(servers.folder / "serve.log", url, *flags))
     sdk = servers.enter_context(openai.OpenAI(base_url=f"{gateway.url}/v1", api_key="unused"))
 
     def create(count):

@@ -17,6 +17,7 @@ from trimtab_gateway.jobs.formats import StoredResponse
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.jobs.webhooks.delivery import Webhooks
+from trimtab_gateway.request.operators import Operators
 
 POLICIES = ("serve/a", "serve/b")
 RED = {"x-trimtab-tenant": "red", "x-trimtab-access": "application"}
@@ -88,7 +89,7 @@ async def open_desk(redis_url, **changes):
     async def find_queue(request):
         return f"serve/{json.loads(request.body)['model']}"
 
-    defaults = {"home": "serve/jobs", "is_standalone": True, "has_api_keys": True}
+    defaults = {"home": "serve/jobs", "is_standalone": True, "has_api_keys": True, "operators": Operators.LOCAL}
     options = JobOptions(settings=Settings(redis_url=Url(redis_url)), **defaults | changes)
     storage = Storage(options)
     await storage.redis.sadd(storage.key("queues"), *POLICIES)

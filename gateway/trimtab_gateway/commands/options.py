@@ -310,7 +310,7 @@ OPTIONS = {
         ),
         Option(
             "--jobs-operators WHO",
-            "without API keys, who may list, cancel and pause all jobs: local (default), all or none",
+            "without API keys, who may list and control all jobs and batches: none (default), local or all",
             has_variable=True,
         ),
         Option(

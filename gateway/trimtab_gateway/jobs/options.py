@@ -46,7 +46,7 @@ class JobOptions:
     outage_seconds: float = 21_600.0
     has_final_errors: bool = False
     has_api_keys: bool = False
-    operators: Operators = Operators.LOCAL
+    operators: Operators = Operators.NONE
     keep_seconds: float = 86_400.0
     max_backlog: int = 100_000
     kept_headers: tuple[str, ...] = ()

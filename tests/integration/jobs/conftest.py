@@ -20,9 +20,14 @@ def server(stack):
 
 @pytest.fixture
 def serve(stack, tmp_path):
-    """Start `trimtab serve --jobs` on the test's state folder, and return a client with the attribute `gateway`."""
+    """Start `trimtab serve --jobs` on the test's state folder, and return a client with the attribute `gateway`.
 
-    def start(*arguments):
+    Without API keys, that client is an operator unless `operators` says otherwise.
+    """
+
+    def start(*arguments, operators="local"):
+        if operators and not any(each.startswith("--api-keys-file") for each in arguments):
+            arguments = (*arguments, f"--jobs-operators={operators}")
         has_storage = any(each.startswith(("--redis-url", "--state-dir")) for each in arguments)
         storage = [] if has_storage else [f"--state-dir={tmp_path / 'state'}"]
         gateway = stack.enter_context(Serve(tmp_path / f"{free_port()}.log", "--jobs", *storage, *arguments))

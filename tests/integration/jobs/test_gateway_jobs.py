@@ -53,6 +53,7 @@ def start_gateway(fleet, *flags, source=ROOT):
         f"--namespace={NAMESPACE}",
         "--kubernetes=off",
         "--jobs",
+        "--jobs-operators=local",
         *flags,
     ]
     command += [f"--listen=127.0.0.1:{picker_port}", f"--redis-url={add_gateway_user(fleet)}"]

@@ -13,17 +13,17 @@ STRANGERS = (
 
 
 @pytest.mark.parametrize(
-    ("flags", "operators"),
+    ("who", "flags", "operators"),
     [
-        ([], [{}]),
-        (["--trusted-proxies=127.0.0.1"], [{}]),
-        (["--jobs-operators=ALL"], [{}, *STRANGERS]),
-        (["--jobs-operators=none"], []),
+        pytest.param(None, [], [], id="default"),
+        pytest.param("local", [], [{}], id="local"),
+        pytest.param("local", ["--trusted-proxies=127.0.0.1"], [{}], id="trusted proxy"),
+        pytest.param("ALL", [], [{}, *STRANGERS], id="all"),
     ],
-    ids=["default", "trusted proxy", "all", "none"],
 )
-def test_only_operators_learn_ids_and_anyone_can_use_one(serve, server, flags, operators):
-    client = serve(server.url, *flags)
+def test_only_operators_learn_ids_and_anyone_can_use_one(serve, server, who, flags, operators):
+    client = serve(server.url, *flags, operators=who)
+    file_id = client.call("POST", "/v1/files", files={"file": b"{}"}).json()["id"]
     location = client.submit("/status/400")
     job_id = client.wait(location)["id"]
     eventually(lambda: (client.call("GET", "/trimtab/services").json()["jobs"] or {}).get("failures"))
@@ -31,6 +31,8 @@ def test_only_operators_learn_ids_and_anyone_can_use_one(serve, server, flags, o
         for path in ("/trimtab/jobs", "/trimtab/services"):
             assert (job_id in client.call("GET", path, headers).text) == (headers in operators), (path, headers)
         assert client.call("GET", location, headers).ok
-        assert client.call("GET", "/v1/batches", headers).ok
+        assert (file_id in client.call("GET", "/v1/files", headers).text) == (headers in operators)
+        assert client.call("GET", "/v1/batches", headers).ok == (headers in operators)
+        assert client.call("GET", f"/v1/files/{file_id}/content", headers).ok
     client.call("POST", "/predict")
     assert not any("X-Trimtab-Peer" in request.headers for request in server.requests)

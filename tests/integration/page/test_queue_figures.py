@@ -74,7 +74,8 @@ def test_gateway_shows_its_jobs(tmp_path):
 
 def test_gateway_shows_the_backlog_batches_and_a_servers_error_as_text(tmp_path):
     markup = "<img src=x onerror=alert(1)>"
-    with JobServer() as server, Serve(tmp_path / "log", server.url, "--jobs", f"--state-dir={tmp_path}") as gateway:
+    flags = ["--jobs", "--jobs-operators=local", f"--state-dir={tmp_path}"]
+    with JobServer() as server, Serve(tmp_path / "log", server.url, *flags) as gateway:
         client = JobClient(gateway.url)
         server.error_body = markup.encode()
         client.wait(client.submit("/status/422"))

@@ -43,7 +43,7 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
     if bool(webhook_urls) != bool(arguments.jobs_webhook_secret_file):
         raise ConfigError("webhooks need both --jobs-webhook-urls and --jobs-webhook-secret-file")
     if arguments.api_keys_file is None:
-        shared.job_operators = _parse_operators(arguments.jobs_operators or Operators.LOCAL)
+        shared.job_operators = _parse_operators(arguments.jobs_operators or Operators.NONE)
     elif arguments.jobs_operators:
         raise ConfigError("--jobs-operators has no effect with --api-keys-file; give an operator's key the grant admin")
     options = JobOptions(

@@ -23,7 +23,7 @@ from trimtab_common.jobs.operations import (
 from trimtab_common.jobs.summary import ENDED_STATES
 from trimtab_common.queue_summary import QueueMeter
 from trimtab_gateway.envoy_config.job_routes import JOBS_PATH
-from trimtab_gateway.jobs.api.caller import Caller, caller_of
+from trimtab_gateway.jobs.api.caller import Caller, authorize_listing
 from trimtab_gateway.jobs.errors import ApiError, invalid
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.options import JobOptions
@@ -78,25 +78,13 @@ class OperatorApi:
             web.post(f"{JOBS_PATH}/resume", self._resume),
         ]
 
-    def _authorize(self, request: web.Request) -> Caller:
-        """Return the caller. Raise `ApiError` if it has neither a key, which limits it to its jobs, nor all rights."""
-        caller = caller_of(request, self._options)
-        if not (self._options.has_api_keys or caller.is_operator):
-            message = (
-                f"This route is for operators, and you are not one under --jobs-operators {self._options.operators}. "
-                "`local` admits direct calls to localhost from the gateway's machine, and `all` admits every caller. "
-                "You can also use `trimtab queue`, or --api-keys-file."
-            )
-            raise ApiError(HTTPStatus.FORBIDDEN, "permission_denied", message)
-        return caller
-
     async def _list(self, request: web.Request) -> web.Response:
         """Return a page of the caller's jobs."""
         query = _read_query(request, *FILTERS, "limit", "after")
         limit = query.get("limit", str(DEFAULT_PAGE_JOBS))
         if not (limit.isdecimal() and 1 <= int(limit) <= MAX_PAGE_JOBS):
             raise invalid(f"Invalid limit; expected 1 to {MAX_PAGE_JOBS}.")
-        caller = self._authorize(request)
+        caller = authorize_listing(request, self._options)
         operations = self._open(caller)
         rows, cursor = await operations.read_page(self._parse_filter(query), int(limit), query.get("after"))
         jobs = [operations.describe(*row) for row in rows]
@@ -117,7 +105,7 @@ class OperatorApi:
         query = _read_query(request, *FILTERS, "all")
         if query.keys().isdisjoint(FILTERS) and query.get("all", "").lower() not in ("true", "1", "yes"):
             raise invalid(f"Select the jobs by {', '.join(FILTERS)}, or with all=true.")
-        caller = self._authorize(request)
+        caller = authorize_listing(request, self._options)
         counts = await self._open(caller).apply_to_all(action, self._parse_filter(query))
         if counts[action]:
             await self._storage.bodies.sweep()
@@ -147,7 +135,7 @@ class OperatorApi:
 
     def _select_queues(self, request: web.Request, *more_parameters: str) -> list[str]:
         """Return the policies that a request names. All tenants share a queue, so this needs an operator."""
-        caller = self._authorize(request)
+        caller = authorize_listing(request, self._options)
         if not caller.is_operator:
             message = "This route needs the grant `admin` in the key file, which this API key lacks."
             raise ApiError(HTTPStatus.FORBIDDEN, "permission_denied", message)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from http import HTTPStatus
 
 from aiohttp import web
 
+from trimtab_gateway.jobs.errors import ApiError
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.request.headers import ACCESS_HEADER, ADMIN_HEADER, TENANT_HEADER
 
@@ -47,3 +49,17 @@ def caller_of(request: web.Request, options: JobOptions) -> Caller:
         return Caller("", is_operator, is_admin=is_operator and bool(options.state_dir))
     is_operator = ACCESS_HEADER not in request.headers
     return Caller(request.headers[TENANT_HEADER], is_operator, is_operator and ADMIN_HEADER in request.headers)
+
+
+def authorize_listing(request: web.Request, options: JobOptions) -> Caller:
+    """Return the caller of a route that needs no id. Raise `ApiError` unless it is an operator, or a key limits it."""
+    caller = caller_of(request, options)
+    if not (options.has_api_keys or caller.is_operator):
+        message = (
+            f"This route is for operators, and you are not one under --jobs-operators {options.operators}. "
+            "Start the gateway with --jobs-operators local to admit direct calls to localhost, "
+            "unless a proxy on its machine forwards other people's calls. "
+            "You can also use `trimtab queue`, or --api-keys-file."
+        )
+        raise ApiError(HTTPStatus.FORBIDDEN, "permission_denied", message)
+    return caller

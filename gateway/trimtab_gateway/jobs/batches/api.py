@@ -16,7 +16,7 @@ from typing import Any
 from aiohttp import web
 
 from trimtab.errors import IdReused
-from trimtab_gateway.jobs.api.caller import caller_of
+from trimtab_gateway.jobs.api.caller import authorize_listing, caller_of
 from trimtab_gateway.jobs.api.own_headers import split_own_headers
 from trimtab_gateway.jobs.api.submission import (
     CALLER_HEADERS,
@@ -93,7 +93,7 @@ class BatchApi:
         order = query.get("order", "").strip().lower()
         if order not in ("", "asc", "desc"):
             raise invalid("order must be asc or desc.")
-        owners = caller_of(request, self._options).owners
+        owners = authorize_listing(request, self._options).owners
         page: list[Any] = []
         has_more = False
         async for record in self._store.scan(kind, owners, query.get("after", ""), is_ascending=order == "asc"):

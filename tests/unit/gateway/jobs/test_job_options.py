@@ -51,3 +51,7 @@ def test_lists_numbers_and_secrets_are_accepted_in_several_spellings(tmp_path):
 def test_an_invalid_option_names_its_cause(flags, message):
     with pytest.raises(ConfigError, match=message):
         configure(*flags.split())
+
+
+def test_no_caller_is_an_operator_by_default():
+    assert (configure("--jobs").operators, configure("--jobs", "--jobs-operators=local").operators) == ("none", "local")

@@ -7,10 +7,12 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from trimtab_gateway.jobs.api.submission import Submissions
+from trimtab_gateway.jobs.batches.api import BatchApi
 from trimtab_gateway.jobs.errors import ApiError
 from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.webhooks.delivery import Webhooks
+from trimtab_gateway.request.operators import PEER_HEADER
 
 
 def read(target, headers=None, **options):
@@ -80,3 +82,13 @@ def test_only_an_allowed_webhook_is_accepted():
     with pytest.raises(ApiError) as refusal:
         webhooks.check_url("https://other.example/hooks")
     assert refusal.value.code == "webhook_not_allowed"
+
+
+@pytest.mark.parametrize("path", ["/v1/files", "/v1/batches"])
+def test_without_keys_a_local_caller_may_not_list_and_is_told_the_flag(path):
+    routes = BatchApi(JobOptions(), *[Mock()] * 4).routes()
+    (route,) = (each for each in routes if each.method == "GET" and each.path.startswith(f"{path}{{"))
+    request = make_mocked_request("GET", path, {"Host": "localhost", PEER_HEADER: "127.0.0.1"})
+    with pytest.raises(ApiError, match="--jobs-operators local") as refusal:
+        asyncio.run(route.handler(request))
+    assert refusal.value.status == 403
