@@ -150,7 +150,12 @@ async def run_setup(
         storage = f"--state-dir={folder}/state"
         if gateways > 1:
             storage = f"--redis-url={stack.enter_context(RedisServer.start(folder / 'redis')).url}"
-        flags = ["--jobs", storage, *(flag.format(folder=folder, slots=callers) for flag in flags)]
+        flags = [
+            "--jobs",
+            "--jobs-allow-volatile-redis",
+            storage,
+            *(flag.format(folder=folder, slots=callers) for flag in flags),
+        ]
         clients = [await start_proxy(partial(run_trimtab, flags=flags), addresses, stack) for _ in range(gateways)]
         for address in await listen([meter.server for meter in direct], stack):
             client = stack.enter_context(closing(HttpClient(f"http://{address}")))

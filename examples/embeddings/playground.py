@@ -30,7 +30,7 @@ def playground(folder):
     """Run everything with its files in `folder`, and yield the environment variables for the reader's shell."""
     with ExitStack() as stack:
         prometheus = stack.enter_context(PrometheusServer.start(folder / "prometheus"))
-        redis = stack.enter_context(RedisServer.start(folder / "redis"))
+        redis = stack.enter_context(RedisServer.start(folder / "redis", persistent=True))
         replicas = Replicas(folder, prometheus)
         install_commands(folder / CONTROLS)
         cluster = stack.enter_context(Emulator.start(folder / "cluster", hooks=replicas.hooks()))

@@ -64,7 +64,7 @@ class Site(Fleet):
 
     def start_serve(self, *, reloads=False):
         flags = [self._route("model server", self.model.url), "--jobs", "--slots=4", *self._job_flags()]
-        flags.append(f"--redis-url={self.redis_server.url}")
+        flags += [f"--redis-url={self.redis_server.url}", "--jobs-allow-volatile-redis"]
         gateway = self.enter_context(Serve(self.folder / "serve.log", *flags))
         self._submit_jobs(JobClient(gateway.url))
         if reloads:  # the successor outlasts the process that has the jobs

@@ -90,6 +90,7 @@ async def open_desk(redis_url, **changes):
         return f"serve/{json.loads(request.body)['model']}"
 
     defaults = {"home": "serve/jobs", "is_standalone": True, "has_api_keys": True, "operators": Operators.LOCAL}
+    defaults["allows_volatile_redis"] = True
     options = JobOptions(settings=Settings(redis_url=Url(redis_url)), **defaults | changes)
     storage = Storage(options)
     await storage.redis.sadd(storage.key("queues"), *POLICIES)

@@ -309,6 +309,12 @@ OPTIONS = {
             action="store_true",
         ),
         Option(
+            "--jobs-allow-volatile-redis",
+            "accept jobs although Redis has neither an append-only file nor a replica, and loses them in a crash",
+            has_variable=True,
+            action="store_true",
+        ),
+        Option(
             "--jobs-operators WHO",
             "without API keys, who may list and control all jobs and batches: none (default), local or all",
             has_variable=True,

@@ -29,6 +29,7 @@ class JobOptions:
         has_final_errors: whether a server's error is the result at once, unless it is 429, 502 or 503.
         has_api_keys: whether Envoy authenticates the tenants.
         operators: who may list and control all jobs if it does not.
+        allows_volatile_redis: whether to accept jobs although a crash of Redis would lose them.
         kept_headers: the request headers to store even if they look like credentials.
         model_field_routes: the profiles' routes that name their model in a field of their own.
         webhook_urls: the URLs below which a webhook may be.
@@ -47,6 +48,7 @@ class JobOptions:
     has_final_errors: bool = False
     has_api_keys: bool = False
     operators: Operators = Operators.NONE
+    allows_volatile_redis: bool = False
     keep_seconds: float = 86_400.0
     max_backlog: int = 100_000
     kept_headers: tuple[str, ...] = ()

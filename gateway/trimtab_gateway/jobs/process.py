@@ -116,6 +116,7 @@ class JobService:
         await migrate(self._storage, self._options)  # fails while Redis loads
         self._webhook_homes |= await self._storage.read_set(WEBHOOK_HOMES)
         await self._storage.bodies.open()
+        await self._storage.durability.measure(self._options.home)
         await self._follow_services()
 
     def _start_tasks(self) -> None:

@@ -85,7 +85,7 @@ spec:
       containers:
         - name: redis
           image: "$python_image"
-          command: [/opt/conda/bin/redis-server, --save, "", --protected-mode, "no"]
+          command: [/opt/conda/bin/redis-server, --save, "", --appendonly, "yes", --dir, /tmp, --protected-mode, "no"]
           readinessProbe: { tcpSocket: { port: 6379 }, periodSeconds: 1, timeoutSeconds: 5 }
           volumeMounts: [{ name: programs, mountPath: /opt/conda, readOnly: true }]
       volumes: [{ name: programs, hostPath: { path: "$dependencies" } }]

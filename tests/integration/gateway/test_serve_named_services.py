@@ -61,7 +61,7 @@ def test_a_key_reaches_only_its_named_service_with_requests_and_jobs(fleet):
     (fleet.folder / "keys").write_text(f"version: 2\nteam {key} models=whisper-1\n")
     listed = [f"images={fleet.server('images').url}", f"whisper-1={fleet.server('speech', ['large-v3']).url}"]
     flags = [f"--api-keys-file={fleet.folder / 'keys'}", "--jobs", f"--redis-url={fleet.redis_server.url}"]
-    gateway = serve(fleet, 2, *listed, *flags)
+    gateway = serve(fleet, 2, *listed, *flags, "--jobs-allow-volatile-redis")
     headers = {"X-Api-Key": key}
     as_job = {**headers, "Prefer": "respond-async"}
     route = "/v1/audio/transcriptions"

@@ -48,6 +48,7 @@ def start_gateway(fleet, *flags, source=ROOT):
     command = [
         "env",
         "PYTHONSAFEPATH=1",
+        "TRIMTAB_JOBS_ALLOW_VOLATILE_REDIS=true",  # the previous release would refuse the flag
         *TRIMTAB,
         "gateway",
         f"--namespace={NAMESPACE}",

@@ -81,7 +81,7 @@ def test_a_stop_finishes_the_running_job_and_leaves_the_rest_for_the_next_start(
 
 def test_two_gateways_share_one_redis_and_say_when_it_is_away_or_full(serve, server, stack, tmp_path):
     store = stack.enter_context(RedisServer.start(tmp_path / "redis"))
-    first, second = (serve(server.url, f"--redis-url={store.url}") for _ in range(2))
+    first, second = (serve(server.url, f"--redis-url={store.url}", "--jobs-allow-volatile-redis") for _ in range(2))
     assert second.result(first.submit(data=b"shared")).content == b"shared"
     eventually(lambda: "appendonly" in first.gateway.output() + second.gateway.output())
     with redis.Redis.from_url(store.url) as admin:
@@ -98,7 +98,7 @@ def test_two_gateways_share_one_redis_and_say_when_it_is_away_or_full(serve, ser
 def test_a_nearly_full_redis_refuses_new_jobs_but_finds_a_repeated_one(serve, server, stack, tmp_path):
     store = stack.enter_context(RedisServer.start(tmp_path / "redis"))
     admin = stack.enter_context(redis.Redis.from_url(store.url))
-    client = serve(server.url, f"--redis-url={store.url}")
+    client = serve(server.url, f"--redis-url={store.url}", "--jobs-allow-volatile-redis")
     request = {"headers": {"Idempotency-Key": "large"}, "data": b"x" * 100_000}
     location = client.submit(**request)
     assert client.result(location).content == request["data"]

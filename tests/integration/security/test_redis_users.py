@@ -311,7 +311,7 @@ def test_the_gateway_user_may_run_jobs_and_verify_leases_but_not_touch_the_worke
         fleet.redis_server = SimpleNamespace(url=url(redis, "gateway"))
         rules = Admission(max_wait_seconds=PATIENCE_SECONDS, queue="model_requests")
         fleet.publish("model-service", [fleet.server("a", ["m"])], limit=1, admission=rules, jobs=rules)
-        gateway = start_gateway(fleet, "--jobs")
+        gateway = start_gateway(fleet, "--jobs", "--jobs-allow-volatile-redis")
         location = eventually(
             lambda: post(gateway, headers={"Prefer": "respond-async"}, model="m").headers.get("Location")
         )

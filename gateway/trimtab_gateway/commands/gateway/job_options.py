@@ -25,7 +25,7 @@ _UNSTORABLE_HEADER = re.compile(
 )
 _DEPENDENT_OPTIONS = (
     *("jobs_keep", "jobs_max_backlog", "jobs_headers", "jobs_webhook_urls", "jobs_webhook_secret_file"),
-    *("jobs_outage_time", "jobs_final_errors", "jobs_operators", "jobs_dir", "state_dir"),
+    *("jobs_outage_time", "jobs_final_errors", "jobs_operators", "jobs_allow_volatile_redis", "jobs_dir", "state_dir"),
 )
 
 
@@ -52,6 +52,7 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
         keep_seconds=_parse_seconds("--jobs-keep", arguments.jobs_keep or "24h"),
         outage_seconds=_parse_seconds("--jobs-outage-time", arguments.jobs_outage_time or "6h"),
         has_final_errors=arguments.jobs_final_errors,
+        allows_volatile_redis=arguments.jobs_allow_volatile_redis,
         max_backlog=_parse_backlog(arguments.jobs_max_backlog or "100000"),
         kept_headers=_parse_header_names(arguments.jobs_headers or ""),
         model_field_routes=shared.profiles.model_field_routes,

@@ -108,6 +108,8 @@ class JobApi:
             original = next((each for each, state in earlier.items() if state not in RESTARTED_STATES), None)
             queue_id = next((each.queue_id for each in earlier), queue_ids[0])
             job = original or JobRef(policy or await self._gateway.find_queue(stored), queue_id)
+            if not original:
+                await self._storage.durability.require(job.policy)
             if job in earlier:
                 await self._webhooks.announce_pending(job.policy, [job.queue_id])
             if earlier.get(job) == "expired":  # the queue itself restarts only failed and cancelled requests

@@ -108,6 +108,7 @@ class BatchApi:
 
     async def _upload(self, request: web.Request) -> web.Response:
         """Store a file, without holding it in memory."""
+        await self._store.require_durability()
         owner = caller_of(request, self._options).tenant
         file: Record = {"id": self._store.new_id(FILE_PREFIX), "owner": owner, "purpose": "batch"}
         stored: Record = {}
@@ -171,6 +172,7 @@ class BatchApi:
             file = await self._find(request, "file", batch["input_file_id"])
             if file["purpose"] != "batch":
                 raise invalid("input_file_id must name a file that was uploaded with the purpose batch.")
+            await self._store.require_durability()
             self._gateway.check_server_keys()
             self._contents.bodies.check_room()
             await self._validator.check_limits(batch, file["lines"], self._options.max_backlog)

@@ -129,6 +129,10 @@ class BatchStore:
 
     # Creating
 
+    async def require_durability(self) -> None:
+        """Raise `ApiError` if a crash of Redis would lose a new file or batch."""
+        await self._storage.durability.require(self._storage.home)
+
     async def find_batch(self, idempotency_key: str) -> Record | None:
         """Return the batch that was created with this key, if any."""
         batch_id = idempotency_key and await self._redis.get(self._key("idempotency", idempotency_key))
