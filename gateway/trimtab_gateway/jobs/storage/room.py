@@ -35,7 +35,7 @@ RECORD_BYTES = 1024
 REWRITE_SECONDS = 5.0
 """The least time between two rewrites of Redis's file on a full disk. Each costs a fork and a copy of the data."""
 PURGE_SECONDS = 1800.0
-"""The interval of the rewrites that remove deleted data from that file. It leaves time for a slow one within an hour."""
+"""The interval of the rewrites that clear deleted data from that file. Even a slow one then ends within an hour."""
 FIRST_PURGE_SECONDS = 60.0
 """The first comes early, so that restarts cannot keep postponing it, but not while the gateway is starting."""
 
@@ -212,7 +212,7 @@ class Room:
                 await self._database.redis.bgrewriteaof()
 
     async def purge(self) -> None:
-        """Have the private Redis rewrite its file regularly, since deleted prompts stay in it. May raise `RedisError`."""
+        """Have the private Redis rewrite its file regularly, to clear deleted prompts. May raise `RedisError`."""
         now = asyncio.get_running_loop().time()
         if self._purge_at is None:
             self._purge_at = now + FIRST_PURGE_SECONDS
