@@ -48,7 +48,6 @@ def start_gateway(fleet, *flags, source=ROOT):
     command = [
         "env",
         "PYTHONSAFEPATH=1",
-        "TRIMTAB_JOBS_ALLOW_VOLATILE_REDIS=true",  # the previous release would refuse the flag
         *TRIMTAB,
         "gateway",
         f"--namespace={NAMESPACE}",
@@ -57,6 +56,8 @@ def start_gateway(fleet, *flags, source=ROOT):
         "--jobs-operators=local",
         *flags,
     ]
+    if source == ROOT:  # the previous release lacks this flag
+        command.append("--jobs-allow-volatile-redis")
     command += [f"--listen=127.0.0.1:{picker_port}", f"--redis-url={add_gateway_user(fleet)}"]
     command += [f"--envoy-config={folder / 'shipped.yaml'}", f"--envoy-dir={folder / 'envoy'}"]
     log = folder / "picker.log"
