@@ -229,7 +229,8 @@ class BatchStore:
     async def retire_batch(self, batch: Record) -> None:
         """Let an ended batch expire, but not before its output files."""
         seconds = max(batch.get("output_seconds") or 0, self._keep_seconds)
-        await self.update(batch["id"], batch["status"], "retire", seconds, batch.get("idempotency_key", ""))
+        now = int(self.clock.time())
+        await self.update(batch["id"], batch["status"], "retire", seconds, batch.get("idempotency_key", ""), now)
 
     async def forget_batch(self, batch_id: str) -> None:
         """Stop checking a batch whose record has gone."""
