@@ -192,8 +192,14 @@ def _find_adapter_owner(directory: Directory, model: str) -> Service | None:
 
 
 def forbids_guess(directory: Directory, request: Request) -> bool:
-    """Return whether a request's model, if no server lists it, may be meant for one that is not identified."""
-    return directory.unidentified is not None and not any(_manages_models(each, request) for each in directory)
+    """Return whether a request's model, if no server lists it, may be meant for one that is not identified.
+
+    A blank server is probably a plain one, so it matters only where another server would accept the name.
+    """
+    unidentified = directory.unidentified
+    if unidentified is None or (unidentified.is_blank and not for_any_model(directory, request)):
+        return False
+    return not any(_manages_models(service, request) for service in directory)
 
 
 def _manages_models(service: Service, request: Request) -> bool:

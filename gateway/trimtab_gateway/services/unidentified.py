@@ -18,11 +18,13 @@ class Unidentified:
     Attributes:
         problem: why its models could not be read; empty if it has given no reason.
         listed_models: those of the other servers.
+        is_blank: whether it answers without any known page, as both a plain server and a tunnel do.
     """
 
     endpoint: str
     problem: str
     listed_models: frozenset[str]
+    is_blank: bool
 
     def refuse(self, quoted_model: str) -> Answer:
         """Build the 503 for a request that names an unlisted model."""

@@ -189,13 +189,15 @@ class ListedServices:
         """Return a server that may have any unlisted model, if another one could answer in its place."""
         listed_models = frozenset(model for each in self._inspections.values() for model in each.identity.listed_models)
         known = {self._service_of[endpoint] for endpoint, each in self._inspections.items() if not each.may_hide_models}
+        candidates = []
         for endpoint, each in self._inspections.items() if listed_models else ():
             service = self._service_of[endpoint]
             is_named = self._url_of[endpoint] in self._named.service_of
             is_replica = is_named and service in known
             if each.may_hide_models and not is_replica and service.pool.settings.models is None:
-                return Unidentified(endpoint, each.identity.error or each.identity.app_models_error, listed_models)
-        return None
+                problem = each.identity.error or each.identity.app_models_error
+                candidates.append(Unidentified(endpoint, problem, listed_models, each.identity.is_blank))
+        return min(candidates, key=lambda each: each.is_blank, default=None)
 
     def _find_aliases(self) -> dict[str, Service]:
         """Return the further names by which a path or a header selects a service."""

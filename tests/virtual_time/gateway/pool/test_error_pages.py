@@ -327,20 +327,32 @@ def test_servers_that_may_have_different_models_share_no_service(play, servers, 
     play(dict(zip((A, B), servers, strict=True)), scene)
 
 
+LLAMA_CPP = program({"/health": "", "/v1/models": json.dumps({"data": [{"id": "llama", "owned_by": "llamacpp"}]})})
+
+
+def look_up_unlisted_model(world):
+    request = Request({":method": "POST", ":path": "/v1/completions"}, has_body=True)
+    request.model = "qwen"
+    return lookup.without_guess(world.directory, request)
+
+
 @pytest.mark.parametrize("before", [STOPPED, *map(tunnel, (401, 404, 503))], ids=["stopped", "401", "404", "503"])
 def test_no_server_is_guessed_for_a_model_until_all_are_identified(play, before):
-    def look_up(world):
-        request = Request({":method": "POST", ":path": "/v1/completions"}, has_body=True)
-        request.model = "qwen"
-        return lookup.without_guess(world.directory, request)
-
     async def scene(world):
         await world.after(5)
-        answer = look_up(world)
+        answer = look_up_unlisted_model(world)
         assert answer.status == 503
         assert B in answer.document["error"]["message"]
-        world.servers[B] = LLAMA
+        world.servers[B] = LLAMA_CPP
         await world.after(20)
-        assert look_up(world) is None
+        assert look_up_unlisted_model(world) is None
 
-    play({A: LLAMA, B: before}, scene)
+    play({A: LLAMA_CPP, B: before}, scene)
+
+
+def test_a_plain_server_without_pages_does_not_turn_a_404_into_a_503(play):
+    async def scene(world):
+        await world.after(5)
+        assert look_up_unlisted_model(world) is None
+
+    play({A: LLAMA, B: ONLY_POST}, scene)
