@@ -14,8 +14,9 @@ MIN_OTHER_SERVERS = 2
 
 def is_repeatable(request: Request, route: Route) -> bool:
     """Return whether a request may run twice, and has no other retry."""
-    has_other_retry = request.is_retry or not request.traffic.has_caller
-    return _may_run_twice(request, route) and not (request.is_stored or has_other_retry)
+    if not _may_run_twice(request, route) or request.is_stored:
+        return False
+    return request.traffic.has_caller and not request.is_retry
 
 
 def may_resend_after_503(request: Request, route: Route, assignment: Assignment) -> bool:
@@ -23,13 +24,13 @@ def may_resend_after_503(request: Request, route: Route, assignment: Assignment)
 
     An application may answer 503 after a side effect. A job runs again after a 503 in any case.
     """
-    is_harmless = request.is_read or not request.traffic.has_caller or _may_run_twice(request, route)
+    is_harmless = _may_run_twice(request, route) or request.is_read or not request.traffic.has_caller
     return is_harmless or route.refuses_before_work or assignment.expects_503
 
 
 def _may_run_twice(request: Request, route: Route) -> bool:
     """Return whether the route is repeatable, and `failover.lua` can search the body for any state field."""
-    return route.is_repeatable and (request.may_name_model or not route.state_field)
+    return route.is_repeatable and (not route.state_field or request.may_name_model)
 
 
 def has_spare_servers(scheduler: Scheduler, request: Request, chosen: Server) -> bool:
