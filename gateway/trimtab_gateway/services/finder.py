@@ -150,9 +150,9 @@ class ServiceFinder:
         if lookup.with_native_list(directory, request):
             await self._refresh_model_lists(MIN_REFRESH_SECONDS)
             return lookup.for_native_list(directory, request)
-        if directory.unidentified and self._must_check_model() and await self._body.read_model():
-            unidentified = directory.unidentified
-            if unidentified is not None and request.model and request.model not in unidentified.listed_models:
+        unidentified = directory.unidentified
+        if unidentified and self._must_check_model() and await self._body.read_model():
+            if request.model and request.model not in unidentified.listed_models:
                 return await self._by_model()
             return await self._among_model_owners([service])
         if lookup.may_name_new_model(service, request) and await self._body.read_model():
