@@ -152,7 +152,7 @@ def run_serve(folder, server, *flags):
 
 @pytest.fixture(scope="module")
 def serve(fleet, server):
-    yield from run_serve(fleet.folder, server, "--jobs", "--jobs-operators=all", f"--state-dir={fleet.folder}/state")
+    yield from run_serve(fleet.folder, server, "--jobs", f"--state-dir={fleet.folder}/state")
 
 
 @pytest.fixture(scope="module")
