@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import re
+
 REFUSAL_STATUSES = frozenset({429, 503})
-"""Responses with which a server says that it has not started on the request."""
+"""Responses with which a server may say that it is full."""
+_INFERENCE_ROUTE = re.compile(
+    r"/(v\d+/(.+/)?(completions|embeddings|rerank|responses|infer)|api/(chat|generate|embed|embeddings))/?$"
+)
+"""Routes of the OpenAI, KServe and Ollama APIs, whose servers answer 503 before any side effect."""
 RETRIES_PER_REQUEST = 0.2
 """Retries add at most this share to the load, so they cannot double it when every server is full."""
 BURST = 10.0
 """Retries that may come at once, such as in the moment before a failing server is avoided."""
+
+
+def is_refusal(status: int, path: str, *, is_idempotent: bool) -> bool:
+    """Return whether a response allows a retry. An application's own route may answer 503 after its work."""
+    return status == 429 or (status == 503 and (is_idempotent or _INFERENCE_ROUTE.search(path) is not None))
 
 
 class RetryBudget:

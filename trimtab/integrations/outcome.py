@@ -6,11 +6,12 @@ from collections.abc import Collection
 
 from trimtab.balancer.base import BalancerBase, retry_budget
 from trimtab.balancer.prompt import Prompt
-from trimtab.balancer.retries import REFUSAL_STATUSES
+from trimtab.balancer.retries import is_refusal
 from trimtab.balancer.ticket import Ticket, outcome_of_exception
 from trimtab.errors import NoEndpoints
 from trimtab.integrations.responses_api import ResponseIdScanner
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
+from trimtab.integrations.target import IDEMPOTENT
 
 
 class ResponseOutcome:
@@ -43,7 +44,7 @@ class ResponseOutcome:
 
 
 class RefusalRetry:
-    """The one retry that a request gets after a 429 or 503."""
+    """The one retry that a request gets after a refusal."""
 
     def __init__(self, balancer: BalancerBase, key: str | None, prompt: Prompt | None = None) -> None:
         self._balancer = balancer
@@ -53,9 +54,10 @@ class RefusalRetry:
         self._budget.deposit()
         self._is_used = prompt is not None and bool(prompt.previous_response)  # no other server has that response
 
-    def take(self, status: int, tried: Collection[str]) -> Ticket | None:
+    def take(self, status: int, tried: Collection[str], *, method: str, path: str) -> Ticket | None:
         """Return a ticket for an endpoint that is not in `tried`, or None if the response goes to the caller."""
-        if status not in REFUSAL_STATUSES or self._is_used or not self._budget.allows_retry():
+        is_refused = is_refusal(status, path, is_idempotent=method in IDEMPOTENT)
+        if not is_refused or self._is_used or not self._budget.allows_retry():
             return None
         if set(self._balancer.status().serving) <= set(tried):
             return None

@@ -42,7 +42,7 @@ class BalancedAdapter(HTTPAdapter):
 
     Args:
         balancer: a `Balancer` or an `AsyncBalancer`.
-        retries: how many other endpoints to try after connection failures. One of them may follow a 429 or 503.
+        retries: how many other endpoints to try after connection failures. One of them may follow a refusal.
         wait_seconds: how long a request waits if there is no server, as during a cold start.
         options: arguments of `HTTPAdapter`. Retries under `max_retries` go to a different endpoint, and
             `pool_connections` grows to fit all endpoints.
@@ -199,7 +199,10 @@ class _Attempts:
         """
         if not self._retries_left or not isinstance(self._request.body, bytes | str | None):
             return False
-        self._retry_ticket = self._refusal_retry.take(response.status_code, [*self._tried, endpoint])
+        path = self._request.path_url.partition("?")[0]
+        self._retry_ticket = self._refusal_retry.take(
+            response.status_code, [*self._tried, endpoint], method=self._request.method or "", path=path
+        )
         if self._retry_ticket is None:
             return False
         self._retries_left -= 1

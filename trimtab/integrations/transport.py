@@ -75,7 +75,12 @@ class Attempts:
         """Return whether the response is a refusal that the next attempt replaces. The caller then closes it."""
         if not self._retries_left or not isinstance(self._request.stream, self._http.ByteStream):
             return False
-        self._retry_ticket = self._refusal_retry.take(response.status_code, [*self._tried, self.ticket.endpoint])
+        self._retry_ticket = self._refusal_retry.take(
+            response.status_code,
+            [*self._tried, self.ticket.endpoint],
+            method=self._request.method,
+            path=self._request.url.path,
+        )
         if self._retry_ticket is None:
             return False
         self._retries_left -= 1
@@ -182,7 +187,7 @@ class Transport:
     Args:
         balancer: a `Balancer` or an `AsyncBalancer`.
         transport: the underlying transport; by default, one of the library's own for each endpoint.
-        retries: how many other endpoints to try after connection failures. One of them may follow a 429 or 503.
+        retries: how many other endpoints to try after connection failures. One of them may follow a refusal.
         wait_seconds: how long a request waits if there is no server, as during a cold start.
 
     Raises:

@@ -177,7 +177,7 @@ class Model(BaseHTTPRequestHandler):
             self.wfile.write(b"5\r\nworld\r\n0\r\n\r\n")
             return
         status = int(path.rpartition("/")[2]) if "/status/" in path else 302 if path.endswith("/move") else 200
-        if path == f"/refused-by/{self.server.name}":
+        if path == f"/refused-by/{self.server.name}" or path.startswith("/unavailable/"):
             status = 503
         answer = b'{"from": "%s"}' % self.server.name.encode()
         self.send_response(status)

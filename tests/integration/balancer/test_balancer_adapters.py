@@ -149,7 +149,7 @@ def test_a_refused_request_is_retried_on_another_server(connect, models):
     one, two = models
     client = connect(one.url, two.url)
     for _ in range(60):  # until the choice has fallen on the server that refuses
-        assert client.send("POST", "/refused-by/one", content=b"question")[0] == 200
+        assert client.send("PUT", "/refused-by/one", content=b"question")[0] == 200
         if one.seen:
             break
     assert (len(one.seen), two.seen[-1][3], failures(client)) == (1, b"question", {one.url: 1})
@@ -157,10 +157,21 @@ def test_a_refused_request_is_retried_on_another_server(connect, models):
 
 
 @pytest.mark.parametrize(
-    ("status", "options", "attempts"),
-    [(429, {}, 2), (503, {}, 2), (500, {}, 1), (404, {}, 1), (503, {"retries": 0}, 1)],
+    ("path", "attempts"),
+    [("/v1/chat/completions?x=1", 2), ("/v2/models/m/infer", 2), ("/api/chat", 2), ("/orders/completions", 1)],
 )
-def test_only_a_refusal_is_retried_and_only_once(connect, models, status, options, attempts):
+def test_a_post_is_resent_after_503_only_on_a_standard_inference_route(connect, models, path, attempts):
+    one, two = models
+    client = connect(*(f"{model.url}/unavailable" for model in models))
+    assert client.send("POST", path, content=b"x")[0] == 503
+    assert len(one.seen) + len(two.seen) == attempts
+
+
+@pytest.mark.parametrize(
+    ("status", "options", "attempts"),
+    [(429, {}, 2), (503, {}, 1), (500, {}, 1), (404, {}, 1), (429, {"retries": 0}, 1)],
+)
+def test_only_a_refusal_of_an_applications_post_is_retried_and_only_once(connect, models, status, options, attempts):
     one, two = models
     client = connect(one.url, two.url, f"{two.url}/third", **options)
     assert client.send("POST", f"/status/{status}", content=b"x")[0] == status
