@@ -67,7 +67,7 @@ def untimed_fleet_wait(members: Sequence[Member], quantile: float) -> float:
 
 
 def is_known_to_block(state: ScrapeState, now: float) -> bool:
-    """Return whether a server has lately answered a scrape late."""
+    """Return whether a server has recently answered a scrape late."""
     return state.late_at is not None and now - state.late_at < BLOCKING_MEMORY_SECONDS
 
 

@@ -95,7 +95,7 @@ def test_real_decisions_are_explained(service, spec, state, words):
     ],
 )
 def test_minimum_that_is_left_alone_is_not_called_the_maximum(ready, reason):
-    status = decided(fleet(ready), scaling={"scaleTargetRef": {"name": "web"}})
+    status = decided(fleet(ready), scaling={"scaleTargetRef": {"name": "web"}, "demand": None})
     assert status["reasons"][-1] == reason
     assert "the policy's maximum" not in "; ".join(status["reasons"])
 
