@@ -31,8 +31,8 @@ from trimtab_controller.decide.socket_wait import untimed_wait
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Reason
-from trimtab_controller.model.replicas_state import WorkersState
 from trimtab_controller.model.snapshot import Known, QueueView, known
+from trimtab_controller.model.step_states import WorkersState
 
 STANDING_SECONDS = 60.0
 """A queue is standing once it has lasted this long. Shorter adds replicas for a burst that is about to drain."""

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import WorkerPlace, WorkersState
 from trimtab_controller.model.snapshot import QueueView, known
+from trimtab_controller.model.step_states import WorkerPlace, WorkersState
 
 REACHED_LIMIT_SHARE = 0.9
 """The limit is reached once this share of it is in flight. Higher takes a slot that changes hands for a free one."""

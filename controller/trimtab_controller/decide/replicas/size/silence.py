@@ -16,7 +16,7 @@ from trimtab_controller.decide.replicas.size.floor import Floor, Tick
 from trimtab_controller.decide.socket_wait import has_answered, is_known_to_block, is_silent
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import SilenceState
+from trimtab_controller.model.step_states import SilenceState
 
 FIRST_STEP_SHARE = 0.7
 """The replicas to add for each silent one at first. Higher spends more on a network fault."""

@@ -18,7 +18,8 @@ from trimtab_controller.decide.replicas.measure.trial import CLEAR_CHANGE
 from trimtab_controller.decide.replicas.size.floor import Floor, Tick, has_risen_with_replicas
 from trimtab_controller.decide.socket_wait import is_silent
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import CapacityState, SlowdownState
+from trimtab_controller.model.replicas_state import CapacityState
+from trimtab_controller.model.step_states import SlowdownState
 
 FIRST_STEP_SHARE = 0.5
 """The share of the fleet that a step adds, unless the last one has helped. Lower is cheaper, but harder to judge."""

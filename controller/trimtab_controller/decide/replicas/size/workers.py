@@ -19,7 +19,7 @@ from trimtab_controller.decide.replicas.measure.worker_queue import (
 from trimtab_controller.decide.replicas.size.floor import Floor, Tick, has_risen_with_replicas, seconds_with_more_than
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import WorkerPlace, WorkersState
+from trimtab_controller.model.step_states import WorkerPlace, WorkersState
 
 STEP_SHARE = 0.5
 """The share of the fleet that a step adds. Lower spends less on central workers, but its effect is harder to see."""
