@@ -34,8 +34,8 @@ MEMORY_SECONDS = 3600.0
 def track_workers(tick: Tick, before: WorkersState | None) -> WorkersState | None:
     """Compare what the workers do beside a backlog with what they did before replicas were added."""
     view, rules = tick.view, tick.view.policy.spec.concurrency
-    if rules is None or not view.serving or not _has_backlog(view):
-        return before
+    if rules is None or not view.serving or not _has_backlog(view) or not count_running(view):
+        return before  # a paused queue says nothing about its workers
     seen = WorkersState(view.now, len(view.serving), count_running(view), tick.load.served_rps)
     if before is None or (before.place is not WorkerPlace.IN_PODS and view.now - before.at > MEMORY_SECONDS):
         before = seen

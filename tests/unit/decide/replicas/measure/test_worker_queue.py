@@ -14,7 +14,7 @@ from support.decide.decide_world import (
     scale,
     snapshot,
 )
-from support.decide.rule_world import Controller, web_policy
+from support.decide.rule_world import Controller, reasons, web_policy
 from support.decide.tables import gateways, service, table
 
 from trimtab_common.signals import Signal
@@ -214,3 +214,11 @@ def test_a_backlog_shows_the_capacity_only_once_the_rates_cover_it(minutes, is_m
     controller.show(servers(4, 1.0), 6, published=published(4), queue=queue(0, 2))
     plan = controller.show(servers(4, REPLICA_RPS), minutes, published=published(4), queue=queue(500, 4))
     assert plan.capacity.is_measured is is_measured
+
+
+def test_replicas_that_are_added_during_a_pause_do_not_count_as_tried():
+    controller = Controller(one_slot(perInstance=5))
+    controller.show(servers(4, 0.0), 1, published=published(20), queue=queue(500, 0))
+    controller.show(servers(6, 0.0), 2, published=published(30), queue=queue(500, 0))
+    plan = controller.tick(servers(6, REPLICA_RPS), published=published(30), queue=queue(500, 6))
+    assert Code.TryingWorkers in reasons(plan)
