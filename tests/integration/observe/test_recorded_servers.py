@@ -143,8 +143,9 @@ def test_the_controller_recovers_the_wait_in_a_blocked_socket_from_the_scrapes(v
     truth = load_recording(name, state).truth()
     in_flight = view.serving[0].facts.in_flight + measure_load(view).in_servers
     # A scrape on a new connection takes several turns of the event loop, so it may overstate the wait.
-    assert 0.5 < view.level.latency / truth[Signal.LATENCY_QUANTILE] < 2.5
-    assert 0.5 < in_flight / truth[Signal.IN_FLIGHT] < 2.5
+    # Leaving out the slowest third of the scrapes may understate it.
+    assert 1 / 2.5 < view.level.latency / truth[Signal.LATENCY_QUANTILE] < 2.5
+    assert 1 / 2.5 < in_flight / truth[Signal.IN_FLIGHT] < 2.5
 
 
 @pytest.mark.parametrize(("name", "state"), states_with(Remedy.SUCCESSES_ONLY))
