@@ -65,6 +65,7 @@ def test_a_call_that_was_stored_under_a_policys_name_is_made_without_it(serve, s
     call = StoredRequest(f"{receiver.url}/hooks", {}, b'{"type": "job.succeeded"}')
     with Redis.from_url(private_redis_url(tmp_path / "state")) as redis:
         RequestQueue("images/jobs", redis, name="webhooks").enqueue(call.pack(), id="msg_1")
+        redis.delete(*redis.keys("*}:version"))  # as stored by 0.6.0
     client.gateway.process.stop()
     serve(server.url, *flags)
     eventually(lambda: receiver.requests)
