@@ -3,6 +3,9 @@
 Either requests have become more expensive, or a shared dependency is saturated. Both lower the learned capacity. Behind
 a dependency, each new replica lowers it further, and so asks for more. Only the fleet's total throughput tells them
 apart, so the fleet grows in steps, each of which must raise that total or shorten the responses.
+
+An LLM has no such bound. Full KV caches make it miss the SLO while it still finishes all that arrives, so its total
+cannot rise although replicas help.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ RETRY_SECONDS = 900.0
 def track_slowdown(tick: Tick, state: SlowdownState | None) -> SlowdownState | None:
     """Note a slowdown once the rates cover it, and judge the step that it has caused."""
     view, load, model = tick
-    if not load.is_behind or model.capacity is None:
+    if not load.is_behind or model.capacity is None or view.policy.spec.is_llm:
         return None if state is None or view.now - state.seen_at > MEMORY_SECONDS else state
     state = state or SlowdownState(view.now, view.now, _proven_work(model.capacity))
     is_new = view.now - state.seen_at > settling_seconds(view)

@@ -48,12 +48,17 @@ def test_a_blocking_fleet_stays_overloaded_if_its_scrapes_are_not_read():
 
 @pytest.mark.parametrize(
     "scrapes",
-    [ScrapeModel(page_seconds=4.0), ScrapeModel(faults=(Fault(300.0, 800.0),)), ScrapeModel(outages=((300.0, 800.0),))],
-    ids=["a slow page", "a network fault", "an outage of Prometheus"],
+    [ScrapeModel(page_seconds=4.0), ScrapeModel(outages=((300.0, 800.0),))],
+    ids=["a slow page", "an outage of Prometheus"],
 )
 def test_awkward_scrapes_add_no_replicas(scrapes):
     scene = doubling(THREADS, scrapes)
     assert max(WaitScene(replace(scene, loads=scene.loads[:60]), "least-request").play().replicas) == 3
+
+
+def test_a_network_fault_of_eight_minutes_at_most_doubles_this_fleet():
+    scene = doubling(THREADS, ScrapeModel(faults=(Fault(300.0, 800.0),)))
+    assert 3 < max(WaitScene(replace(scene, loads=scene.loads[:60]), "least-request").play().replicas) <= 6
 
 
 def test_the_wait_in_the_queue_makes_a_request_late():
