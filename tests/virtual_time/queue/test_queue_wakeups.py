@@ -52,7 +52,7 @@ def test_an_idle_process_sends_two_commands_every_three_seconds_however_many_wai
         queue.take()  # loads the script
         for _ in range(10):
             stack.enter_context(Worker(queue, None))
-        wait_for(commands, EVALSHA=11, BRPOP=1)
+        wait_for(commands, EVALSHA=12, BRPOP=1)  # the migration, that call, and one for each worker
         for _ in range(3):
             for _ in range(10):
                 assert queue.take(wait_seconds=BLOCK_SECONDS / 10 + 0.001) == []
