@@ -17,7 +17,7 @@ from trimtab_gateway.request.headers import MAX_TENANT_CHARACTERS, TENANT_HEADER
 SEARCHED_BYTES = 1 << 18
 """A larger body is searched for its model only this far from each end, since the rest is nearly always data."""
 ROUTE_GROUPS = 127
-"""Paths are hashed into so many groups. More separates two routes more surely, and paths with names make more lanes."""
+"""The hash buckets for paths. More make it rarer that two routes share a lane, but allow more lanes."""
 _ID_SEGMENT = re.compile(r"(?<=/)(?!v\d+(?:/|$))[^/\d]*\d[^/]*")
 _MODEL_IN_PATH = re.compile(r"[^?]*/models/([^/:?]{1,256})[/:]")
 
