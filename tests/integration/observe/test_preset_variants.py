@@ -37,9 +37,9 @@ def url(backfilled_prometheus):
     return backfilled_prometheus("", "--web.enable-remote-write-receiver")
 
 
-def store(url, service, pod, series, rename=str):
+def store(url, service, pod, series, rename=str, target_service=None):
     """Write 15 minutes of (name, labels, first value, increase per second), in a namespace of the service's own."""
-    target = {"namespace": service, "service": service, "pod": pod, "instance": f"{pod}:8000"}
+    target = {"namespace": service, "service": target_service or service, "pod": pod, "instance": f"{pod}:8000"}
     write(
         url,
         [
@@ -185,9 +185,28 @@ CONTAINER_LEVEL = [
 
 
 @pytest.mark.parametrize(
-    ("service", "usage"), [("sidecar", CONTAINER_LEVEL), ("sidecar-cgroup", [])], ids=["containers", "pod cgroup"]
+    ("service", "usage", "expected"),
+    [("sidecar", CONTAINER_LEVEL, [0.6 / 2, 250 / 1000]), ("sidecar-cgroup", [], [0.8 / 4, 300 / 1500])],
+    ids=["containers", "pod cgroup"],
 )
-def test_a_native_sidecar_is_measured_against_its_request_unless_it_has_a_limit(url, observe, service, usage):
+def test_a_sidecar_counts_only_where_the_kubelet_measures_whole_pods(url, observe, service, usage, expected):
     store(url, service, "p", [*FASTAPI, *POD_LEVEL, *SIDECAR_WITH_REQUESTS, *usage])
     values = observe(service, "fastapi")[2].values
-    assert [values[signal]["p"] for signal in (Signal.CPU, Signal.MEMORY)] == pytest.approx([0.8 / 4, 300 / 1500])
+    assert [values[signal]["p"] for signal in (Signal.CPU, Signal.MEMORY)] == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("key", ["pod", "instance"])
+def test_cpu_and_memory_are_read_for_the_pods_of_every_revision_but_not_for_neighbours(url, observe, key):
+    service = f"crowded-{key}"
+    usage = [*POD_LEVEL, *CONTAINER_LEVEL]
+    for pod in ("model-7d9f-x2kq", "model-55c8-m4tz"):
+        store(url, service, pod, [*FASTAPI, *usage])
+    store(url, service, "model-eval-0", usage, target_service="neighbour")
+    instances = {"selector": {"namespace": service, "service": service}, "key": key}
+    made, _, metrics = observe(service, "fastapi", instances=instances)
+    for signal in (Signal.CPU, Signal.MEMORY):
+        assert {name.removesuffix(":8000") for name in metrics.values[signal]} == {"model-7d9f-x2kq", "model-55c8-m4tz"}
+    with closing(PrometheusServer(url, Settings(prometheus_timeout_seconds=PATIENCE_SECONDS))) as server:
+        asked = range_queries.build_history_queries(server, made, NOW - 900, NOW)
+        assert range_queries.read_history(server, asked, NOW - 60, NOW).columns[Column.CPU][-1] == pytest.approx(0.3)
+    assert 'pod=~"(model-55c8-|model-7d9f-).*"' in asked.queries[Column.CPU]

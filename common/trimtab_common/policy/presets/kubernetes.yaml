@@ -20,8 +20,9 @@ notes:
     The CPU range is twice the default window, so capacity (request rate ÷ CPU) is overestimated by up to 50 % while
     load rises, and underestimated while it falls. Set `window: 2m` to align them.
   - >-
-    A container without a limit is measured against its request, and one with neither is ignored. If ignored containers
-    account for most of the usage, as with pod-level limits, there is no CPU or memory signal.
+    CPU and memory are those of the server's container: the one that uses the most memory, apart from native sidecars
+    and the proxies of Istio, Linkerd and Knative. Without a limit, it is measured against its request. With neither,
+    there is no signal. If the kubelet measures only whole pods, their sidecars count too.
   - >-
     Presets for servers that run one per pod extend this one. When used alone, supply the other signals as PromQL.
 age: |-
@@ -40,28 +41,20 @@ queries:
       )
       * on (namespace, pod) group_left ()
       (
-        (
-          sum by (namespace, pod) (
-            max by (namespace, pod, container) (deriv(container_cpu_usage_seconds_total{container!~"|POD",$pods}[2m]))
-            and on (namespace, pod, container) (
-              kube_pod_container_resource_limits{resource="cpu",$pods}
-              or kube_pod_container_resource_requests{resource="cpu",$pods}
-              or kube_pod_init_container_resource_limits{resource="cpu",$pods}
-              or kube_pod_init_container_resource_requests{resource="cpu",$pods}
-            )
-          )
-          >= 0.5 * sum by (namespace, pod) (max by (namespace, pod, container) (deriv(container_cpu_usage_seconds_total{container!~"|POD",$pods}[2m])))
+        max by (namespace, pod, container) (deriv(container_cpu_usage_seconds_total{container!~"|POD",$pods}[2m]))
+        / (
+          max by (namespace, pod, container) (kube_pod_container_resource_limits{resource="cpu",$pods})
+          or max by (namespace, pod, container) (kube_pod_container_resource_requests{resource="cpu",$pods})
         )
-        / sum by (namespace, pod) (
-          (
-            max by (namespace, pod, container) (kube_pod_container_resource_limits{resource="cpu",$pods})
-            or max by (namespace, pod, container) (kube_pod_container_resource_requests{resource="cpu",$pods})
-            or max by (namespace, pod, container) (kube_pod_init_container_resource_limits{resource="cpu",$pods})
-            or max by (namespace, pod, container) (kube_pod_init_container_resource_requests{resource="cpu",$pods})
+        and topk by (namespace, pod) (
+          1,
+          max by (namespace, pod, container) (
+            container_memory_working_set_bytes{container!~"|POD",container!~"(istio|linkerd|queue)-proxy",$pods}
+            or deriv(container_cpu_usage_seconds_total{container!~"|POD",container!~"(istio|linkerd|queue)-proxy",$pods}[2m])
           )
-          and on (namespace, pod, container) last_over_time(container_cpu_usage_seconds_total{container!~"|POD",$pods}[2m])
+          unless on (namespace, pod, container) kube_pod_init_container_info{$pods}
         )
-        unless group by (namespace, pod) (
+        unless on (namespace, pod, container) (
           count_over_time(container_cpu_usage_seconds_total{container!~"|POD",$pods}[2m])
           unless (
             last_over_time(container_cpu_usage_seconds_total{container!~"|POD",$pods}[1m])
@@ -76,26 +69,16 @@ queries:
       group by ($by, namespace, pod) (up{$pods})
       * on (namespace, pod) group_left ()
       (
-        (
-          sum by (namespace, pod) (
-            max by (namespace, pod, container) (container_memory_working_set_bytes{container!~"|POD",$pods})
-            and on (namespace, pod, container) (
-              kube_pod_container_resource_limits{resource="memory",$pods}
-              or kube_pod_container_resource_requests{resource="memory",$pods}
-              or kube_pod_init_container_resource_limits{resource="memory",$pods}
-              or kube_pod_init_container_resource_requests{resource="memory",$pods}
-            )
+        topk by (namespace, pod) (
+          1,
+          max by (namespace, pod, container) (
+            container_memory_working_set_bytes{container!~"|POD",container!~"(istio|linkerd|queue)-proxy",$pods}
           )
-          >= 0.5 * sum by (namespace, pod) (max by (namespace, pod, container) (container_memory_working_set_bytes{container!~"|POD",$pods}))
+          unless on (namespace, pod, container) kube_pod_init_container_info{$pods}
         )
-        / sum by (namespace, pod) (
-          (
-            max by (namespace, pod, container) (kube_pod_container_resource_limits{resource="memory",$pods})
-            or max by (namespace, pod, container) (kube_pod_container_resource_requests{resource="memory",$pods})
-            or max by (namespace, pod, container) (kube_pod_init_container_resource_limits{resource="memory",$pods})
-            or max by (namespace, pod, container) (kube_pod_init_container_resource_requests{resource="memory",$pods})
-          )
-          and on (namespace, pod, container) container_memory_working_set_bytes{container!~"|POD",$pods}
+        / (
+          max by (namespace, pod, container) (kube_pod_container_resource_limits{resource="memory",$pods})
+          or max by (namespace, pod, container) (kube_pod_container_resource_requests{resource="memory",$pods})
         )
       )
     )

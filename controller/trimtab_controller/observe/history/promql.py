@@ -117,8 +117,7 @@ class HistoryQueryBuilder:
             if not isinstance(what, Signal):
                 continue
             query = f"({batch_queries([signal_query])[0].query})"
-            covers_namespace = "$pods" in signal_query.template and "$selector" not in signal_query.template
-            per_instance[what] = f"({query} {instance_filter})" if covers_namespace else query
+            per_instance[what] = f"({query} {instance_filter})" if signal_query.reads_namespace else query
         sums = ((Column.RATE, Signal.RATE), (Column.WAITING, Signal.QUEUE), (Column.IN_FLIGHT, Signal.IN_FLIGHT))
         by_column = {column: f"sum{per_instance[signal]}" for column, signal in sums if signal in per_instance}
         rate = per_instance.get(Signal.RATE, "")
@@ -202,8 +201,13 @@ class HistoryQueryBuilder:
         """Build the query for GPUs per replica, if the series that `instances` selects name their pods."""
         if not is_keyed_by_pod(self.policy):
             return {}
-        pods = matchers([pod_selector(self.policy)])
-        return {Column.GPUS: gpus_per_replica_query(pods, instances, self.policy.spec.instances.key)}
+        query = gpus_per_replica_query("$pods", instances, self.policy.spec.instances.key)
+        return {Column.GPUS: self._limit_to_pods(query)}
+
+    def _limit_to_pods(self, query: str) -> str:
+        """Replace `$pods` with the matchers for the service's pods."""
+        signal_query = SignalQuery(self.policy, Signal.CPU, query, pod_prefixes=self.scraping.pod_prefixes)
+        return batch_queries([signal_query])[0].query
 
     def _workload_queries(self, instance_filter: str) -> dict[Column, str]:
         """Build the queries for CPU utilization and replica count, from Kubernetes' own metrics."""
@@ -211,18 +215,17 @@ class HistoryQueryBuilder:
         recent = duration(2 * MINUTE)
         by_column = dict[Column, str]()
         if self.policy.spec.instances.key == "pod":
-            of_pods = matchers([pod_selector(self.policy)])
             window = duration(SCRAPES_PER_WINDOW * MINUTE)
             used, of_whole_pods = (
-                f"rate(container_cpu_usage_seconds_total{{{series},{of_pods}}}[{window}])"
+                f"rate(container_cpu_usage_seconds_total{{{series},$pods}}[{window}])"
                 for series in (CONTAINERS, POD_CGROUP)
             )
             if self.scraping.pod_cgroups:
                 used += f" or on (pod) {of_whole_pods}"
-            requested = f'kube_pod_container_resource_requests{{resource="cpu",{of_pods}}}'
+            requested = 'kube_pod_container_resource_requests{resource="cpu",$pods}'
             parts = (f"sum(max by (pod, container) ({part}) {instance_filter})" for part in (used, requested))
             if scaling is not None:
-                by_column[Column.CPU_USED] = " / ".join(parts)
+                by_column[Column.CPU_USED] = self._limit_to_pods(" / ".join(parts))
         if scaling is None or scaling.scaler != HPA:
             return by_column
         kind = scaling.scaleTargetRef.kind.lower()

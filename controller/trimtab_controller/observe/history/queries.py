@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import sha256
 from math import ceil, inf
 
@@ -19,6 +20,7 @@ from trimtab_controller.observe.history.promql import PRESENCE_INTERVALS, Histor
 from trimtab_controller.observe.history.range_chunks import ChunkedQuery
 from trimtab_controller.observe.prometheus.client import SYSTEM, PartialAnswer, PrometheusServer, require_complete
 from trimtab_controller.observe.prometheus.pod_cgroups import find_unlabelled
+from trimtab_controller.observe.prometheus.pod_prefixes import prefixes_of
 from trimtab_controller.observe.prometheus.promql import (
     BatchedQuery,
     ScrapeInfo,
@@ -26,6 +28,7 @@ from trimtab_controller.observe.prometheus.promql import (
     duration,
     matchers,
     signal_queries_for,
+    without_pod_patterns,
 )
 from trimtab_controller.observe.prometheus.query_runner import QueryRunner, ServerState
 from trimtab_controller.observe.prometheus.response import QueryResult
@@ -81,7 +84,7 @@ class HistoryQueries:
     @property
     def mark(self) -> str:
         """A fingerprint of the queries. Saved days with another fingerprint are read again."""
-        text = "\n".join(f"{name} {query}" for name, query in self.queries.items())
+        text = "\n".join(f"{name} {without_pod_patterns(query)}" for name, query in self.queries.items())
         return sha256(text.encode()).hexdigest()[:16]
 
 
@@ -97,7 +100,7 @@ def build_history_queries(
     """Detect how a service was scraped between two Unix times, and build the matching range queries.
 
     Args:
-        by_cpu: also query CPU usage, which is costly because it reads the whole namespace.
+        by_cpu: also query CPU usage as a share of the requests.
         retrier: the server's retrier, if it has a deadline or is shared with other services.
 
     Raises:
@@ -110,9 +113,11 @@ def build_history_queries(
     scraping, problems = _detect_scraping(retrier, policy, (first_seen + 4 * MINUTE, last_seen))
     last_runner = _RetryingRunner(retrier, last_seen)
     reads_cpu = by_cpu or (preset is not None and Signal.CPU in preset.queries)
+    pod_prefixes = _find_pod_prefixes(retrier, seen, since, until)
     scraped = scraping._replace(
+        pod_prefixes=pod_prefixes,
         native=_has_native_histograms(retrier, policy, last_seen, scraping.spellings),
-        pod_cgroups=reads_cpu and bool(find_unlabelled(last_runner, [policy])[policy.key]),
+        pod_cgroups=reads_cpu and bool(find_unlabelled(last_runner, [(policy, pod_prefixes)])[policy.key]),
     )
     if last_runner.error is not None:
         problems.append(f"CPU usage may be missing, because its labels cannot be read: {last_runner.error.message}")
@@ -196,6 +201,15 @@ def _find_service(
                 raise chunk.error
     advice = f"look at instances.selector of {policy.key}"
     raise NotFound(SYSTEM, f"{retrier.server.url} has no series up{{{selector}}} in this time; {advice}")
+
+
+def _find_pod_prefixes(retrier: Retrier, series: str, since: int, until: int) -> tuple[str, ...]:
+    """Return the prefixes of the pods that had these series between two Unix times, if the store can list them."""
+    list_pods = partial(retrier.server.label_values, "pod", series, since - HOUR, until)
+    try:
+        return prefixes_of(retrier.call(list_pods, permanent=(Unreachable, TimedOut)))
+    except DependencyError:  # the whole namespace gives the same result
+        return ()
 
 
 def _detect_scraping(retrier: Retrier, policy: LoadPolicy, times: Sequence[float]) -> tuple[ScrapeProfile, list[str]]:

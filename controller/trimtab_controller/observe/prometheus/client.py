@@ -246,6 +246,12 @@ class PrometheusServer:
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
         return self._call_with_limits(lambda: _valid_label_names(self._client.get_label_names(params)), seconds)
 
+    def label_values(self, label: str, series: str, since: float, until: float, deadline: Deadline) -> tuple[str, ...]:
+        """Return a label's values in the series that matched a selector between two Unix times."""
+        params = {"match[]": series, "start": f"{since:.3f}", "end": f"{until:.3f}"}
+        seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
+        return self._call_with_limits(lambda: tuple(map(str, self._client.get_label_values(label, params))), seconds)
+
     def targets(self, deadline: Deadline) -> tuple[ScrapeTarget, ...]:
         """Return the active scrape targets. Raises `NotFound` if the server does not scrape, as with Thanos."""
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)

@@ -81,9 +81,15 @@ def with_fallback(signal_query: SignalQuery) -> str:
     return f"({signal_query.template})\nor {_FALLBACKS[Signal(signal_query.measurement)]}"
 
 
-def find_unlabelled(runner: QueryRunner, policies: Iterable[LoadPolicy]) -> dict[str, frozenset[str]]:
-    """Return, by policy key, the instances in its namespace whose kubelet series have no `container` label."""
-    probes = [SignalQuery(policy, Signal.MEMORY, _PROBE) for policy in policies]
+def find_unlabelled(
+    runner: QueryRunner, policies: Iterable[tuple[LoadPolicy, tuple[str, ...]]]
+) -> dict[str, frozenset[str]]:
+    """Return, by policy key, the instances whose kubelet series have no `container` label.
+
+    Args:
+        policies: each policy, with the prefixes of its pods' names.
+    """
+    probes = [SignalQuery(policy, Signal.MEMORY, _PROBE, pod_prefixes=prefixes) for policy, prefixes in policies]
     results = {probe.policy.key: PolicyMetrics() for probe in probes}
     for batch in batch_queries(probes):
         with contextlib.suppress(DependencyError):  # a probe that fails costs no policy its signals

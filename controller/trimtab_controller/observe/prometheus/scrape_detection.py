@@ -53,6 +53,7 @@ class ScrapeProfile(NamedTuple):
         native: whether the server's histograms are stored as native ones.
         spellings: how the preset's metric names are stored; empty if unknown, in which case the original is read.
         pod_cgroups: whether some kubelet measures only whole pods.
+        pod_prefixes: the prefixes of the service's pod names; empty if any pod of the namespace may be one of them.
         is_pushed: whether each process pushes its own series; None if that is not known.
     """
 
@@ -62,6 +63,7 @@ class ScrapeProfile(NamedTuple):
     spellings: tuple[Spelling, ...] = ()
     pod_cgroups: bool = False
     is_pushed: bool | None = None
+    pod_prefixes: tuple[str, ...] = ()
 
     @property
     def duplicate_labels(self) -> tuple[str, ...]:
@@ -96,8 +98,11 @@ def adapt_to_scraping(signal_queries: Iterable[SignalQuery], scraping: ScrapePro
             if scraping.native:
                 template = use_native_histograms(template, preset_histograms(signal_query.preset))
             template = in_spellings(template, signal_query.preset, scraping.spellings)
-        elif scraping.pod_cgroups and reads_kubelet(signal_query):
-            template = with_fallback(signal_query)
+        elif signal_query.preset is not None and signal_query.reads_namespace:
+            if scraping.pod_cgroups and reads_kubelet(signal_query):
+                template = with_fallback(signal_query)
+            changed.append(replace(signal_query, template=template, pod_prefixes=scraping.pod_prefixes))
+            continue
         changed.append(
             replace(signal_query, template=template) if template is not signal_query.template else signal_query
         )

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
+from trimtab_common.policy.instance_labels import is_keyed_by_pod
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
@@ -15,6 +16,7 @@ from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.prometheus.fleet_quantiles import fleet_queries_for
 from trimtab_controller.observe.prometheus.optional_signals import read_optional_signals
 from trimtab_controller.observe.prometheus.pod_cgroups import find_unlabelled, reads_kubelet
+from trimtab_controller.observe.prometheus.pod_prefixes import expected_prefixes, prefixes_of
 from trimtab_controller.observe.prometheus.promql import (
     BatchedQuery,
     ScrapeInfo,
@@ -94,6 +96,7 @@ class SignalReader:
             metrics.store_lag_seconds = self._policies[key].lag.seconds
         runner.run_all(self._batches[1])
         self._measure_lags(runner, queries)
+        self._follow_pods(runner, queries)
         return queries
 
     def fill_gaps(self, runner: QueryRunner, queries: QueriesByPolicy) -> None:
@@ -127,7 +130,9 @@ class SignalReader:
 
     def _refresh_scrape_profiles(self, runner: QueryRunner, policies: Sequence[LoadPolicy]) -> None:
         """Detect the scrape profile of each policy whose cached one is missing or expired."""
-        self._policies |= {policy.key: _PolicyCache() for policy in policies if policy.key not in self._policies}
+        for policy in policies:
+            if policy.key not in self._policies:
+                self._policies[policy.key] = _PolicyCache(ScrapeProfile(pod_prefixes=expected_prefixes(policy)))
         due = [policy for policy in policies if runner.at >= self._policies[policy.key].scraping_expires_at]
         for key, detected in detect_scraping(runner, due).items():
             cache = self._policies[key]
@@ -163,6 +168,22 @@ class SignalReader:
                 repeated += policy_queries
         runner.run_all(batch_queries(repeated))
 
+    def _follow_pods(self, runner: QueryRunner, queries: QueriesByPolicy) -> None:
+        """Limit the queries of pods to those that the services have now, and repeat any that has missed one."""
+        repeated: list[SignalQuery] = []
+        for key, policy_queries in queries.items():
+            if runner.down is not None or not any(query.reads_namespace for query in policy_queries):
+                continue
+            cache = self._policies[key]
+            before = cache.scraping.pod_prefixes
+            prefixes = _pod_prefixes(policy_queries[0].policy, runner.metrics[key])
+            scraping = cache.scraping._replace(pod_prefixes=prefixes)
+            if all(prefix.startswith(before) for prefix in prefixes):
+                cache.scraping = scraping
+            else:
+                repeated += self._switch(runner, queries, key, scraping)
+        runner.run_all(batch_queries(repeated))
+
     def _verify_presets(self, runner: QueryRunner, queries: QueriesByPolicy) -> None:
         """Where a preset's signals are absent, look for its required metrics in every form, and record the missing."""
         gaps = {}
@@ -195,7 +216,7 @@ class SignalReader:
     def _read_whole_pods(self, runner: QueryRunner, queries: QueriesByPolicy) -> None:
         """Read the CPU and memory of whole pods where the kubelet exports no `container` label."""
         due = [
-            policy_queries[0].policy
+            (policy_queries[0].policy, self._policies[key].scraping.pod_prefixes)
             for key, policy_queries in queries.items()
             if runner.at >= self._policies[key].unlabelled_expires_at
             and _lacks_kubelet_data(policy_queries, runner.metrics[key])
@@ -220,7 +241,7 @@ class SignalReader:
         cache.scraping = scraping
         queries[key] = cache.refresh_queries(previous[0].policy)
         pairs = zip(queries[key], previous, strict=True)
-        changed = [query for query, before in pairs if query.template != before.template]
+        changed = [query for query, before in pairs if query != before]
         for query in changed:
             runner.metrics[key].values.pop(query.measurement, None)
         return changed
@@ -235,6 +256,14 @@ def _date_stale_samples(runner: QueryRunner, queries: QueriesByPolicy) -> None:
     if runner.down is None:
         for key in undated:
             runner.metrics[key].age_unknown = has_no_up(queries[key], runner.metrics[key])
+
+
+def _pod_prefixes(policy: LoadPolicy, metrics: PolicyMetrics) -> tuple[str, ...]:
+    """Return the prefixes of the pods that have the service's series. An unnamed pod gives the empty prefix."""
+    names = metrics.names()
+    if not is_keyed_by_pod(policy):
+        names = {metrics.labels.get(name, {}).get("pod", "") for name in names}
+    return prefixes_of(names) or expected_prefixes(policy)
 
 
 def _age_queries(queries: QueriesByPolicy, keys: Iterable[str]) -> list[SignalQuery]:

@@ -141,14 +141,15 @@ KSM = {"service": "ksm"}
 CADVISOR = {"service": "kubelet", "container": "app"}
 
 
-def beside(pod, sidecar, limits=None):
-    """Build a server and a sidecar that each use 1 of 2 cores and 200 of 400 bytes, via two kubelet Services."""
+def beside(pod, sidecar, limits=None, sidecar_bytes=20):
+    """Build a server that uses 1 of 2 cores and 200 of 400 bytes, and an idle sidecar, via two kubelet Services."""
     yield series("up", pod, "1x40")
-    for container, metric in (("app", "kube_pod_container_resource_limits"), (sidecar, limits)):
+    containers = (("app", "kube_pod_container_resource_limits", 15, 200), (sidecar, limits, 1, sidecar_bytes))
+    for container, metric, cpu_seconds, used_bytes in containers:
         for service in ("kubelet", "prometheus-operator-kubelet"):
             labels = {"service": service, "container": container}
-            yield series("container_cpu_usage_seconds_total", pod, "0+15x40", **labels)
-            yield series("container_memory_working_set_bytes", pod, "200x40", **labels)
+            yield series("container_cpu_usage_seconds_total", pod, f"0+{cpu_seconds}x40", **labels)
+            yield series("container_memory_working_set_bytes", pod, f"{used_bytes}x40", **labels)
         for resource, size in (("cpu", 2), ("memory", 400)) if metric else ():
             yield series(metric, pod, f"{size}x40", container=container, resource=resource, **KSM)
 
@@ -348,9 +349,10 @@ WORLD = {
         series("kube_pod_container_resource_limits", "busy", "400x40", container="app", resource="memory", **KSM),
         series("kube_pod_container_resource_limits", "asking", "600x40", container="app", resource="memory", **KSM),
         series("kube_pod_container_resource_limits", "other", "600x40", container="app", resource="memory", **KSM),
-        *beside("sidecar", "proxy", "kube_pod_container_resource_limits"),
-        *beside("native", "proxy", "kube_pod_init_container_resource_limits"),
-        *beside("logger", "logger"),
+        *beside("sidecar", "istio-proxy", "kube_pod_container_resource_limits", sidecar_bytes=390),
+        *beside("native", "proxy", "kube_pod_init_container_resource_limits", sidecar_bytes=390),
+        series("kube_pod_init_container_info", "native", "1x40", container="proxy", **KSM),
+        *beside("logger", "logger", "kube_pod_container_resource_limits"),
         # A finished init container, and a pod whose utilisation is unknown because its main consumer has no limit.
         series(
             "kube_pod_init_container_resource_limits", "logger", "9x40", container="download", resource="cpu", **KSM

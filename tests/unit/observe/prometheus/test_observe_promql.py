@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from hashlib import sha256
 
 import pytest
 from hypothesis import given
@@ -10,10 +11,12 @@ from hypothesis import strategies as st
 
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.signals import DEMAND_SIGNALS, OPTIONAL_SIGNALS, Signal
+from trimtab_controller.observe.prometheus.pod_prefixes import prefixes_of
 from trimtab_controller.observe.prometheus.promql import (
     MATCHERS_MAX_CHARS,
     Join,
     ScrapeInfo,
+    SignalQuery,
     batch_queries,
     duration,
     last_seen_query,
@@ -22,6 +25,7 @@ from trimtab_controller.observe.prometheus.promql import (
     quoted,
     regex_escaped,
     signal_queries_for,
+    without_pod_patterns,
 )
 
 VALUES = st.text(st.characters(codec="utf-8"), max_size=30)
@@ -122,7 +126,8 @@ def test_endpoint_labels_appear_only_in_the_age_and_target_queries(policy):
         policy("a", selector={"job": "j"}, key="instance", endpoint="http://{host}:{port}", signals=signals)
     )
     assert "by (instance, job)" in rate.query
-    assert all("by (host, instance, job, port)" in query for query in (targets.query, age.query))
+    assert "by (host, instance, job, pod, port)" in targets.query
+    assert "by (host, instance, job, port)" in age.query
 
 
 def test_targets_are_queried_when_kubernetes_does_not_list_the_pods(policy):
@@ -238,3 +243,33 @@ def test_demand_signals_are_queried_only_for_policies_that_scale(policy, preset,
 def test_scrapes_of_a_sidecar_are_not_read(policy, preset, is_read):
     queries = optional_queries_for(policy("m", signals={"preset": preset}), load_preset(preset))
     assert any("scrape_duration_seconds" in query.template for query in queries) == is_read
+
+
+@pytest.mark.parametrize(
+    ("services", "name"),
+    [
+        pytest.param(1, "llm-7d9f-{pod:05x}", id="one Deployment"),
+        pytest.param(1, "{digest}-0", id="unrelated names"),
+        pytest.param(60, "{service}-model-7d9f-{pod:05x}", id="many services"),
+    ],
+)
+def test_a_query_of_pods_matches_all_of_them_and_stays_short(policy, services, name):
+    template = load_preset("kubernetes").queries[Signal.CPU]
+    pods = {
+        f"s{service}": [
+            name.format(service=f"team{service}", pod=pod, digest=sha256(bytes(pod)).hexdigest()) for pod in range(300)
+        ]
+        for service in range(services)
+    }
+    queries = [
+        SignalQuery(policy(service), Signal.CPU, template, "kubernetes", pod_prefixes=prefixes_of(names))
+        for service, names in pods.items()
+    ]
+    batches = batch_queries(queries)
+    assert len(batches) <= 1 + services // 10
+    for batch in batches:
+        assert len(batch.query) <= MATCHERS_MAX_CHARS
+        pattern = re.compile(re.search(r'pod=~"(.*?)"', batch.query)[1])
+        assert all(pattern.fullmatch(pod) for query in batch.signal_queries for pod in pods[query.policy.metadata.name])
+        assert not pattern.fullmatch("other-7d9f-00001")
+        assert "pod=~" not in without_pod_patterns(batch.query)
