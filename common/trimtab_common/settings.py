@@ -19,6 +19,7 @@ from trimtab_common.decoding import decode_text
 from trimtab_common.errors import ConfigError
 
 # Kubernetes puts such variables into every pod for each Service, one named `trimtab` among them.
+_CLIENT_VARIABLES = ("TRIMTAB_POLICY", "TRIMTAB_WAIT_SECONDS")
 _SERVICE_LINK = re.compile(r"_SERVICE_(HOST|PORT)|_PORT(_|$)")
 # A Base64 key can start with a slash too, but has capitals.
 _OBVIOUS_PATH = re.compile(r"[~.]*/[a-z0-9_./-]*")
@@ -123,13 +124,14 @@ class Settings:
     def load(cls, flags: Mapping[str, Any], environ: Mapping[str, str] = os.environ) -> Settings:
         """Build the settings from flags, then TRIMTAB_* variables, then defaults. A flag that is None counts as unset.
 
+        A variable that belongs to another command is ignored if `flags` lists it under `other_variables`.
+
         Raises:
             ConfigError: a value has the wrong form; the message names the flag and the variable.
         """
-        known = {f.name for f in fields(cls)} | {"policy"}  # TRIMTAB_POLICY is the client's
+        known = {env_var_name(f.name) for f in fields(cls)} | {*_CLIENT_VARIABLES, *flags.get("other_variables", ())}
         for name in environ:
-            ours = name.startswith("TRIMTAB_") and not _SERVICE_LINK.search(name)
-            if ours and name.removeprefix("TRIMTAB_").lower() not in known:
+            if name.startswith("TRIMTAB_") and not _SERVICE_LINK.search(name) and name.upper() not in known:
                 raise ConfigError(f"{name}: no such setting; `trimtab run --help` lists them")
         values: dict[str, Any] = {"listen": "0.0.0.0:8080"} if is_in_container(environ) else {}
         for f in fields(cls):

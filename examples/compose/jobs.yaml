@@ -7,7 +7,7 @@ services:
 
   redis: # the gateway's image has none
     image: redis:7.2-alpine
-    command: [redis-server, --appendonly, "yes", --appendfsync, always, --maxmemory, 2gb, --maxmemory-policy, noeviction]
+    command: [redis-server, --appendonly, "yes", --appendfsync, always, --maxmemory, 2gb, --maxmemory-policy, noeviction, --lazyfree-lazy-expire, "yes"]
     volumes: ["jobs:/data"]
     networks: [storage] # it has no password, so no other container may reach it
     restart: unless-stopped

@@ -427,6 +427,11 @@ COMPARE_OPTIONS = {
 }
 
 
+def list_variables() -> frozenset[str]:
+    """Return the environment variables of `serve` and `gateway`, which one shell may hold for every command."""
+    return frozenset(option.variable for options in OPTIONS.values() for option in options if option.variable)
+
+
 def add_serve_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `trimtab serve`."""
     parser.description = (

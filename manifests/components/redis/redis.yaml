@@ -38,7 +38,8 @@ spec:
               password=$(cat "$PASSWORD_FILE")
               [ -n "$password" ] || { echo "password: the Secret trimtab-redis has none" >&2; exit 1; }
               exec redis-server --requirepass "$password" --maxmemory "$MAX_MEMORY" \
-                --maxmemory-policy noeviction --appendonly yes --appendfsync always --save '' "$@"
+                --maxmemory-policy noeviction --lazyfree-lazy-expire yes \
+                --appendonly yes --appendfsync always --save '' "$@"
             - redis
           env:
             - { name: PASSWORD_FILE, value: /etc/trimtab/redis/password }

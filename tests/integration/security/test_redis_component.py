@@ -37,6 +37,7 @@ def test_it_needs_its_password_and_keeps_a_write_when_it_is_killed(tmp_path):
         ):
             assert client.incr("starts") == count
             assert client.config_get("maxmemory-policy") == {"maxmemory-policy": "noeviction"}
+            assert client.config_get("lazyfree-lazy-expire") == {"lazyfree-lazy-expire": "yes"}
             with pytest.raises(redis.AuthenticationError):
                 stranger.ping()
             server.kill()

@@ -148,6 +148,7 @@ class PrivateRedis:
             "save": "",
             "maxmemory": int(MEMORY_SHARE * self._memory_bytes),
             "maxmemory-policy": "noeviction",
+            "lazyfree-lazy-expire": "yes",  # the results of one period expire as one large hash
             "loglevel": "warning",
         }
         if os.path.isdir(self.folder / DATA_NAME):  # noqa: PTH112 - it never raises

@@ -203,3 +203,11 @@ def test_all_headers_are_kept_in_a_result_that_0_6_0_reads_or_refuses(size):
 def test_a_request_has_the_digest_of_0_6_0_whatever_its_origin():
     payload = b'{"version":1,"target":"/a","headers":{},"webhook":""}\nbody'
     assert StoredRequest("/a", {}, b"body", origin="https://a.example").digest == sha256(payload).hexdigest()[:16]
+
+
+def test_the_private_redis_frees_expired_results_in_the_background(redis, monkeypatch):
+    start_child = MagicMock(side_effect=ChildProcessError)
+    monkeypatch.setattr(private_redis, "start_shared_child", start_child)
+    with pytest.raises(ChildProcessError):
+        redis.start()
+    assert "--lazyfree-lazy-expire yes" in " ".join(start_child.call_args.args[0])
