@@ -3,6 +3,7 @@
 from contextlib import closing
 
 import pytest
+from support.collector import trimmed_with_total, underscores, underscores_with_total, with_total
 from support.eventually import PATIENCE_SECONDS
 from support.model_servers import SERVERS
 from support.remote_write import sample, write
@@ -21,14 +22,14 @@ from trimtab_controller.observe.kubernetes.reader import KubeView
 from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.observer import build_instances
 from trimtab_controller.observe.prometheus.client import PrometheusServer
-from trimtab_controller.observe.prometheus.spelling import spellings_of
 from trimtab_controller.observe.unavailable import UnavailableServers
 
 pytestmark = pytest.mark.integration
 
 NOW = int(SYSTEM_CLOCK.time()) // 60 * 60
-WITH_COLONS = {preset: series for (preset, _), (series, *_) in SERVERS.items() if len(spellings_of(preset)) > 1}
-VLLM = [series for series in WITH_COLONS["vllm"] if series[0] != "vllm:engine_sleep_state"]
+SERIES = {preset: series for (preset, _), (series, *_) in SERVERS.items()}
+KEYS = {preset: key[0] if key else "pod" for (preset, _), (_, _, *key) in SERVERS.items()}
+VLLM = [series for series in SERIES["vllm"] if series[0] != "vllm:engine_sleep_state"]
 FASTAPI = SERVERS["fastapi", "recorded as fastapi"][0]
 
 
@@ -53,14 +54,6 @@ def store(url, service, pod, series, rename=str, target_service=None):
     )
 
 
-def underscores(name):
-    return name.replace(":", "_")
-
-
-def normalised(name):
-    return underscores(name).lstrip("_").replace("serving_request_count", "serving_request_count_total")
-
-
 @pytest.fixture
 def observe(url, policy):
     def read(service, preset, **spec):
@@ -73,40 +66,54 @@ def observe(url, policy):
     return read
 
 
-@pytest.mark.parametrize(
-    ("preset", "rename"), [*((preset, underscores) for preset in WITH_COLONS), ("tensorflow-serving", normalised)]
-)
-def test_rewritten_names_give_the_same_signals_as_the_original_ones(url, observe, preset, rename):
-    service = f"{preset}-{rename.__name__}"
-    store(url, f"{service}-original", "p", WITH_COLONS[preset])
-    store(url, service, "p", WITH_COLONS[preset], rename)
-    _, _, original = observe(f"{service}-original", preset)
-    _, answer, rewritten = observe(service, preset)
+def renamings(preset):
+    """Return one function for each distinct set of names that a collector may give to a preset's metrics."""
+    names = [name for name, *_ in SERIES[preset]]
+    by_names = {}
+    for rename in (str, underscores, with_total, underscores_with_total, trimmed_with_total):
+        by_names.setdefault(tuple(map(rename, names)), rename)
+    return list(by_names.values())[1:]
+
+
+def read_everywhere(url, observe, service, preset):
+    """Return what the controller reads of a service, and `replay`'s history of it."""
+    key = KEYS[preset]
+    made, answer, metrics = observe(service, preset, key=key, endpoint=f"http://{{{key}}}", slo={"latency": "5s"})
     assert answer.problems == []
-    assert rewritten.values[Signal.QUEUE if preset == "llama-cpp" else Signal.RATE]
-    assert repr(rewritten.values) == repr(original.values)
+    assert metrics.values[Signal.QUEUE if preset == "llama-cpp" else Signal.RATE]
+    with closing(PrometheusServer(url, Settings(prometheus_timeout_seconds=PATIENCE_SECONDS))) as server:
+        asked = range_queries.build_history_queries(server, made, NOW - 900, NOW)
+        return metrics.values, range_queries.read_history(server, asked, NOW - 120, NOW).columns
 
 
-def test_a_service_with_both_spellings_is_read_whole(url, observe):
-    store(url, "mixed", "old", VLLM)
-    store(url, "mixed", "new", VLLM, underscores)
-    rates = observe("mixed", "vllm")[2].values[Signal.RATE]
-    assert rates["old"] == rates["new"] > 0
-
-
-def test_init_and_replay_read_rewritten_names(url, observe):
-    store(url, "plain", "p", VLLM)
-    store(url, "collected", "p", VLLM, underscores)
-    histories = []
+@pytest.fixture(scope="module")
+def discovered(url):
+    """Store each preset's series under every set of names, and return the preset that `init` finds, by service."""
+    for preset, series in SERIES.items():
+        for rename in [str, *renamings(preset)] if renamings(preset) else []:
+            store(url, f"{preset}-{rename.__name__}".replace("_", "-"), "p", series, rename)
     with closing(PrometheusServer(url, Settings(prometheus_timeout_seconds=PATIENCE_SECONDS))) as server:
         targets = find_model_servers(lambda query: server.instant_query(query, NOW, Deadline.after(PATIENCE_SECONDS)))
-        for service in ("plain", "collected"):
-            made = observe(service, "vllm", slo={"itl": "50ms"})[0]
-            asked = range_queries.build_history_queries(server, made, NOW - 900, NOW)
-            histories.append(range_queries.read_history(server, asked, NOW - 120, NOW).columns)
-    assert [target.preset.name for target in targets if target.labels["service"] == "collected"] == ["vllm"]
-    assert histories[1][Column.RATE][-1] > 0
-    assert repr(histories[0]) == repr(histories[1])
+    return {target.labels["service"]: target.preset.name for target in targets}
+
+
+@pytest.mark.parametrize(("preset", "rename"), [(preset, rename) for preset in SERIES for rename in renamings(preset)])
+def test_the_controller_init_and_replay_read_rewritten_names_like_the_original_ones(
+    url, observe, discovered, preset, rename
+):
+    services = f"{preset}-str", f"{preset}-{rename.__name__}".replace("_", "-")
+    original, rewritten = (read_everywhere(url, observe, service, preset) for service in services)
+    assert repr(rewritten) == repr(original)
+    assert discovered.get(services[1]) == discovered.get(services[0])
+
+
+@pytest.mark.parametrize(("preset", "rename"), [("vllm", underscores), ("tgi", with_total), ("torchserve", with_total)])
+def test_a_service_with_both_spellings_is_read_whole(url, observe, preset, rename):
+    store(url, f"mixed-{preset}", "old", SERIES[preset])
+    store(url, f"mixed-{preset}", "new", SERIES[preset], rename)
+    values = observe(f"mixed-{preset}", preset, slo={"latency": "5s"})[2].values
+    for signal in (Signal.RATE, Signal.ERRORS, Signal.LATENCY):
+        assert values[signal]["old"] == values[signal]["new"] > 0
 
 
 def test_a_sleeping_vllm_has_no_weight_until_it_reports_being_awake(url, observe):

@@ -1,11 +1,15 @@
 """What Trimtab reads from recordings of real servers, against what their clients measured. See `lab/recordings/`."""
 
+from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from functools import cache
+from itertools import product
 from statistics import fmean
 from typing import NamedTuple
 
 import pytest
+from support.collector import underscores_with_total, with_total
 from support.eventually import PATIENCE_SECONDS
 from support.recorded_servers import replay
 
@@ -31,6 +35,21 @@ SERVERS = find_servers()
 CASES = [(name, state) for name in SERVERS for state in State]
 BLIND_SPOTS = [(name, spot) for name, server in SERVERS.items() for spot in server.blind_spots]
 MAX_TOTAL_BYTES = 3_000_000
+
+
+class Pipeline(NamedTuple):
+    """How metrics reach the store: under which names, and how many seconds late."""
+
+    rename: Callable[[str], str] = str
+    lag_seconds: int = 0
+
+
+DIRECT = Pipeline()
+PIPELINES = {
+    "collector": Pipeline(with_total),
+    "collector without colons": Pipeline(underscores_with_total),
+    "late store": Pipeline(lag_seconds=30),
+}
 
 
 class Tolerance(NamedTuple):
@@ -75,10 +94,14 @@ def view_of(backfilled_prometheus, policy):
     settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS)
 
     @cache
-    def observe(name, state):
+    def observe(name, state, pipeline=DIRECT):
         server = SERVERS[name]
-        job = f"{name}-{state}"
-        replay(url, load_recording(name, state), {"job": job, "instance": "server:8000"}, NOW - 1)
+        job = f"{name}-{state}-{pipeline.rename.__name__}-{pipeline.lag_seconds}".replace("_", "-")
+        recording = load_recording(name, state)
+        renamed = [
+            (labels | {"__name__": pipeline.rename(labels["__name__"])}, values) for labels, values in recording.series
+        ]
+        replay(url, replace(recording, series=renamed), {"job": job, "instance": "server:8000"}, NOW - 1)
         rules = policy(
             job,
             selector={"job": job, **server.selector},
@@ -89,7 +112,7 @@ def view_of(backfilled_prometheus, policy):
             scaling={"scaleTargetRef": {"name": job}},
         )
         with closing(Observer(settings, kube=None, redis=None)) as observer:
-            snapshot = observer.observe([rules], NOW, Deadline.after(PATIENCE_SECONDS))
+            snapshot = observer.observe([rules], NOW + pipeline.lag_seconds, Deadline.after(PATIENCE_SECONDS))
         return build_view(rules, snapshot.services[rules.key], PolicyState())
 
     return observe
@@ -105,6 +128,28 @@ def test_each_signal_matches_the_clients_except_in_a_known_blind_spot(view_of, n
         if compare(signal, instance.fresh_value(signal), truth) is not expected[signal]
     ]
     assert not wrong, "\n".join(wrong)
+
+
+def stored_names(name, pipeline):
+    series = (series for state in State for series in load_recording(name, state).series)
+    return frozenset(pipeline.rename(labels["__name__"]) for labels, _ in series)
+
+
+def readings_of(view):
+    (instance,) = view.service.instances
+    signals = {str(signal): instance.fresh_value(signal) for signal in Signal}
+    fleet = {f"fleet's {signal}": value for signal, value in view.service.fleet_quantiles.items()}
+    return signals | fleet | {"latency with waits": view.level.latency}
+
+
+@pytest.mark.parametrize("name", SERVERS)
+def test_a_pipeline_changes_no_reading(view_of, name):
+    # Pipelines that store the same names at the same time are replayed once.
+    distinct = {(stored_names(name, each), each.lag_seconds): title for title, each in PIPELINES.items()}
+    distinct.pop((stored_names(name, DIRECT), 0), None)
+    for title, state in product(distinct.values(), State):
+        expected = pytest.approx(readings_of(view_of(name, state)), nan_ok=True)
+        assert readings_of(view_of(name, state, PIPELINES[title])) == expected, f"{state}, {title}"
 
 
 @pytest.mark.parametrize(

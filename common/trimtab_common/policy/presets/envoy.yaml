@@ -20,6 +20,16 @@ cannot_show:
     requests that time out or lose their connection are left out
 age: |-
   max by ($by) (timestamp(envoy_cluster_upstream_rq_time_count{$selector}))
+# A collector may append `_total` to the counters. The required histogram cannot show that, so both names are read.
+fragments:
+  responses: |-
+    sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector}[$window]) or rate(envoy_cluster_upstream_rq_xx_total{$selector}[$window]))
+  serverErrors: |-
+    sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector,envoy_response_code_class="5"}[$window]) or rate(envoy_cluster_upstream_rq_xx_total{$selector,envoy_response_code_class="5"}[$window]))
+  clientErrors: |-
+    sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector,envoy_response_code_class="4"}[$window]) or rate(envoy_cluster_upstream_rq_xx_total{$selector,envoy_response_code_class="4"}[$window]))
+  throttled: |-
+    sum by ($by) (rate(envoy_cluster_upstream_rq{$selector,envoy_response_code="429"}[$window]) or rate(envoy_cluster_upstream_rq_total{$selector,envoy_response_code="429"}[$window]))
 queries:
   latency: |-
     sum by ($by) (rate(envoy_cluster_upstream_rq_time_sum{$selector}[$window]))
@@ -30,18 +40,18 @@ queries:
     / 1e3
   # The histogram omits timeouts and resets, so its count falls when the servers are overloaded.
   rate: |-
-    sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector}[$window]))
+    $responses
     or sum by ($by) (rate(envoy_cluster_upstream_rq_time_count{$selector}[$window]))
   errors: |-
     (
-      sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector,envoy_response_code_class="5"}[$window]))
-      or 0 * sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector}[$window]))
+      $serverErrors
+      or 0 * $responses
     )
-    / sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector}[$window]))
+    / $responses
   rejections: |-
-    clamp_min(sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector,envoy_response_code_class="4"}[$window])) - sum by ($by) (rate(envoy_cluster_upstream_rq{$selector,envoy_response_code="429"}[$window])), 0)
-    or sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector,envoy_response_code_class="4"}[$window]))
-    or 0 * sum by ($by) (rate(envoy_cluster_upstream_rq_xx{$selector}[$window]))
+    clamp_min($clientErrors - $throttled, 0)
+    or $clientErrors
+    or 0 * $responses
   inFlight: |-
     sum by ($by) (rate(envoy_cluster_upstream_rq_time_sum{$selector}[$window])) / 1e3 > 0
     or sum by ($by) (envoy_cluster_upstream_rq_active{$selector}) + sum by ($by) (envoy_cluster_upstream_rq_pending_active{$selector})

@@ -30,6 +30,7 @@ ADVICE_BY_METRIC = {
         _UNTRANSLATED,
     ),
     "litellm_deployment_total_requests_total": _PROXY.format("litellm"),
+    "litellm_deployment_requests_total": _PROXY.format("litellm"),  # as OpenTelemetry's collector renames it
     "istio_requests_total": _PROXY.format("istio"),
     "envoy_cluster_upstream_rq_time_count": _PROXY.format("envoy"),
     "http_request_duration_seconds_count": (

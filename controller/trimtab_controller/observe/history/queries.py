@@ -248,10 +248,9 @@ def _measure_missing_end(retrier: Retrier, policy: LoadPolicy, scraping: ScrapeP
 
 
 def _first_required(preset: Preset, spellings: Sequence[Spelling]) -> list[str]:
-    """Return the name of the preset's first required metric in each spelling."""
-    return [
-        respell(name, preset.name, spelling) for name in preset.requires[:1] for spelling in spellings or ORIGINAL_ONLY
-    ]
+    """Return the distinct names of the preset's first required metric in these spellings."""
+    names = (respell(preset.requires[0], preset.name, spelling) for spelling in spellings or ORIGINAL_ONLY)
+    return list(dict.fromkeys(names))
 
 
 def _duplicate_scrapes_query(metric: str, selector: str, labels: tuple[str, ...]) -> str:

@@ -26,12 +26,22 @@ from trimtab_controller.observe.prometheus.promql import (
 )
 from trimtab_controller.observe.prometheus.query_runner import QueryRunner
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics, distribute_series, found_metrics
-from trimtab_controller.observe.prometheus.spelling import Spelling, in_spellings, respell, spellings_of
+from trimtab_controller.observe.prometheus.spelling import (
+    Spelling,
+    in_spellings,
+    marker_metric,
+    respell,
+    spellings_of,
+    where_marker_exists,
+)
 
 DETECTION_TTL_SECONDS = 300.0
 """How long a detection result is reused. Shorter notices changes sooner but costs more queries."""
 DETECTION_RETRY_SECONDS = 60.0
 """The delay before retrying a detection that found nothing, as happens with a new service."""
+STEPS_PER_WINDOW = 12
+"""The resolution of the measured scrape interval. A shorter interval reads as one step, which hides as much of a
+store's lag. More steps read more samples."""
 TARGET_LABELS = ("container", "instance", "job", "node", "prometheus", "prometheus_replica", "service")
 """Labels that always come from the scrape target or from Prometheus, never from the server."""
 DEFAULT_TARGET_LABELS = (*TARGET_LABELS, "endpoint")
@@ -219,9 +229,11 @@ def _scrape_interval_query(policy: LoadPolicy) -> SignalQuery:
     signals = policy.spec.signals
     preset = load_preset(signals.preset) if signals.preset else None
     age = "max by ($by) (timestamp(up{$selector}))" if preset is None else _age_of_each_process(preset)
-    past = f"(({age})[{duration(10 * signals.window)}:{duration(signals.window / 6)}])"
+    past = f"(({age})[{duration(10 * signals.window)}:{duration(signals.window / STEPS_PER_WINDOW)}])"
     template = f"(max_over_time{past} - min_over_time{past}) / changes{past}"
     if signals.preset and len(spellings := spellings_of(signals.preset)) > 1:
+        if marker_metric(signals.preset) not in age:
+            template = where_marker_exists(template, signals.preset)
         # Tagging each variant finds the spellings in use without a query of its own.
         template = " or ".join(
             f'label_replace({respell(template, signals.preset, spelling)}, "metric", "{spelling}", "", "")'

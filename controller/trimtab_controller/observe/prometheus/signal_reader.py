@@ -292,7 +292,8 @@ def _required_names(preset: str) -> tuple[str, ...]:
     """Return every name under which a preset's required metrics may be stored."""
     required = load_preset(preset).requires
     native = [name for name in sorted(preset_histograms(preset)) if f"{name}_count" in required]
-    return tuple(respell(name, preset, spelling) for spelling in spellings_of(preset) for name in (*required, *native))
+    names = (respell(name, preset, spelling) for spelling in spellings_of(preset) for name in (*required, *native))
+    return tuple(dict.fromkeys(names))
 
 
 def _match_storage(

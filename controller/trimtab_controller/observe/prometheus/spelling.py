@@ -1,9 +1,9 @@
-"""Metric names as collectors rewrite them: an OpenTelemetry collector stores `vllm:x` as `vllm_x`."""
+"""Metric names as collectors rewrite them: `vllm:x` may become `vllm_x`, and a counter `x` may become `x_total`."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from enum import StrEnum
 from functools import cache, lru_cache
@@ -12,22 +12,26 @@ from trimtab_common.policy.presets import Preset, load_preset
 from trimtab_controller.model.state import read_only
 
 # Strings and ranges are matched only to skip them: they may contain colons too.
-_NAME_WITH_COLON = re.compile(r'"(?:\\.|[^"\\])*"|\[[^\]]*\]|(?P<name>\w*:[\w:]*)')
+_NAME = re.compile(r'"(?:\\.|[^"\\])*"|\[[^\]]*\]|(?P<name>[\w:]+)')
 
 
 class Spelling(StrEnum):
-    """How the metric names that contain colons are stored."""
+    """How metric names are stored: what became of their colons, and whether every counter ends in `_total`."""
 
     ORIGINAL = "original"
     UNDERSCORES = "underscores"
     """Each colon is an underscore."""
     TRIMMED = "trimmed"
     """Leading underscores are also removed, which matters for `:tensorflow:serving:...`."""
-    SUFFIXED = "suffixed"
-    """Counters also end in `_total`."""
+    TOTAL = "total"
+    UNDERSCORES_TOTAL = "underscores_total"
+    TRIMMED_TOTAL = "trimmed_total"
 
 
 ORIGINAL_ONLY = (Spelling.ORIGINAL,)
+_WITH_TOTAL = frozenset({Spelling.TOTAL, Spelling.UNDERSCORES_TOTAL, Spelling.TRIMMED_TOTAL})
+_WITH_COLONS = frozenset({Spelling.ORIGINAL, Spelling.TOTAL})
+_TRIMMED = frozenset({Spelling.TRIMMED, Spelling.TRIMMED_TOTAL})
 
 
 @lru_cache(maxsize=4096)
@@ -38,16 +42,17 @@ def respell(query: str, preset: str, spelling: Spelling) -> str:
 
     def rewrite(match: re.Match[str]) -> str:
         """Return a matched metric name in the new spelling; leave strings and ranges unchanged."""
-        original = match["name"]
-        if original is None:
+        name = match["name"]
+        if name is None:
             return match.group()
-        name = original.replace(":", "_")
-        if spelling is Spelling.UNDERSCORES:
+        if spelling in _WITH_TOTAL:
+            name = renamed_counters(preset).get(name, name)
+        if spelling in _WITH_COLONS or ":" not in name:
             return name
-        needs_suffix = spelling is Spelling.SUFFIXED and original in _counters_without_suffix(preset)
-        return name.lstrip("_") + ("_total" if needs_suffix else "")
+        name = name.replace(":", "_")
+        return name.lstrip("_") if spelling in _TRIMMED else name
 
-    return _NAME_WITH_COLON.sub(rewrite, query)
+    return _NAME.sub(rewrite, query)
 
 
 def in_spellings(query: str, preset: str, spellings: Sequence[Spelling]) -> str:
@@ -57,8 +62,8 @@ def in_spellings(query: str, preset: str, spellings: Sequence[Spelling]) -> str:
     if not preferred:
         return fallback
     if "$by" in query:
-        # A query may return a partial value from metrics without colons, which must not hide the next spelling.
-        query = f"({query}) and on ($by) last_over_time({load_preset(preset).requires[0]}{{$selector}}[5m])"
+        # A query may return a partial value from metrics that keep their names, which must not hide the next spelling.
+        query = where_marker_exists(query, preset)
     variants = [*(respell(query, preset, spelling) for spelling in preferred), fallback]
     return " or ".join(f"({variant})" for variant in variants)
 
@@ -87,9 +92,32 @@ def respelled_preset(name: str, spelling: Spelling) -> Preset:
     )
 
 
+def marker_metric(preset: str) -> str:
+    """Return the required metric whose name differs in each of the preset's spellings."""
+    required = load_preset(preset).requires
+    return next((name for name in required if name in renamed_counters(preset)), required[0])
+
+
+def where_marker_exists(query: str, preset: str) -> str:
+    """Limit a query to the instances with a recent marker metric, so that a respelled copy reads only its own."""
+    return f"({query}) and on ($by) last_over_time({marker_metric(preset)}{{$selector}}[$window])"
+
+
 @cache
-def _counters_without_suffix(preset: str) -> frozenset[str]:
-    """Return the preset's counters whose names lack `_total`, which some collectors append."""
-    names = set(re.findall(r"\brate\(([\w:]+)", "\n".join(load_preset(preset).queries.values())))
-    histogram_counts = {f"{name.removesuffix('_sum')}_count" for name in names if name.endswith("_sum")}
-    return frozenset(name for name in names - histogram_counts if not name.endswith(("_total", "_sum", "_bucket")))
+def renamed_counters(preset: str) -> Mapping[str, str]:
+    """Return the new names of the preset's counters that OpenTelemetry's collector renames.
+
+    It removes the word `total` wherever it stands in a counter's name, and then appends it.
+    """
+    loaded = load_preset(preset)
+    text = "\n".join(loaded.queries.values())
+    candidates = {
+        *re.findall(r"\brate\(([\w:]+)", text),
+        *(name for name in loaded.requires if name.endswith("_count")),
+    }
+    histograms = "|".join(re.findall(r"([\w:]+)_(?:sum|bucket)\b", text))
+    is_of_histogram = re.compile(rf"({histograms}|.*_seconds)_(count|sum|bucket)").fullmatch
+    new_names = {
+        name: re.sub(r"_total(?=_|$)", "", name) + "_total" for name in candidates if not is_of_histogram(name)
+    }
+    return read_only({name: new_name for name, new_name in new_names.items() if new_name != name})
