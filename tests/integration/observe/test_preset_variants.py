@@ -17,6 +17,7 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.metric_history import Column
 from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
+from trimtab_controller.observe.diagnosis.missing_metrics import suggest_selector_fix
 from trimtab_controller.observe.history import range_queries
 from trimtab_controller.observe.kubernetes.reader import KubeView
 from trimtab_controller.observe.metrics_reader import MetricsReader
@@ -38,7 +39,7 @@ def url(backfilled_prometheus):
     return backfilled_prometheus("", "--web.enable-remote-write-receiver")
 
 
-def store(url, service, pod, series, rename=str, target_service=None):
+def store(url, service, pod, series, rename=str, target_service=None, times=range(0, 901, 15)):
     """Write 15 minutes of (name, labels, first value, increase per second), in a namespace of the service's own."""
     target = {"namespace": service, "service": target_service or service, "pod": pod, "instance": f"{pod}:8000"}
     write(
@@ -46,7 +47,7 @@ def store(url, service, pod, series, rename=str, target_service=None):
         [
             (
                 {**labels, **target, "__name__": rename(name)},
-                [sample(first + rate * seconds, NOW - 900 + seconds) for seconds in range(0, 901, 15)],
+                [sample(first + rate * seconds, NOW - 900 + seconds) for seconds in times],
                 [],
             )
             for name, labels, first, rate in [("up", {}, 1, 0), *series]
@@ -114,6 +115,25 @@ def test_a_service_with_both_spellings_is_read_whole(url, observe, preset, renam
     values = observe(f"mixed-{preset}", preset, slo={"latency": "5s"})[2].values
     for signal in (Signal.RATE, Signal.ERRORS, Signal.LATENCY):
         assert values[signal]["old"] == values[signal]["new"] > 0
+
+
+@pytest.mark.parametrize("preset", ["envoy", "tgi", "triton", "torchserve"])
+def test_errors_are_read_soon_after_a_server_moves_behind_a_collector(url, observe, preset):
+    service, key = f"moved-{preset}", KEYS[preset]
+    store(url, service, "p", SERIES[preset], times=range(0, 811, 15))
+    store(url, service, "p", SERIES[preset], with_total, times=range(825, 901, 15))
+    (errors,) = observe(service, preset, key=key, endpoint=f"http://{{{key}}}")[2].values[Signal.ERRORS].values()
+    assert errors > 0.1
+
+
+def test_a_wrong_selector_gets_a_suggestion_from_renamed_counters(url, policy):
+    store(url, "suggested", "p", SERIES["triton"], with_total)
+    made = policy(selector={"namespace": "suggested", "service": "typo"}, signals={"preset": "triton"})
+    with closing(PrometheusServer(url, Settings(prometheus_timeout_seconds=PATIENCE_SECONDS))) as server:
+        hint = suggest_selector_fix(
+            made, lambda query: server.instant_query(query, NOW, Deadline.after(PATIENCE_SECONDS))
+        )
+    assert hint == 'there are some with service="suggested"'
 
 
 def test_a_sleeping_vllm_has_no_weight_until_it_reports_being_awake(url, observe):
