@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import deque
 from collections.abc import Iterable
 from datetime import UTC, datetime
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -45,14 +47,8 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
     folder = Path(settings.journal)
     target_time = moment.timestamp() if at is None else parse_time(at, moment, flag="--at")
     key = resolve_policy_key(settings, folder, policy)
-    earlier_records, later_records = _split_records_at(folder, key, target_time)
-    record = earlier_records[-1]
-    explanation = {
-        "age_seconds": round(moment.timestamp() - record["at"], 3),
-        "record": record,
-        "scaling": list_scaling_changes(earlier_records),
-        "since": net_changes(later_records),
-    }
+    decision = _read_decision(folder, key, target_time)
+    explanation = {"age_seconds": round(moment.timestamp() - decision["record"]["at"], 3), **decision}
     if as_json:
         print_safe(json.dumps(explanation, indent=2, ensure_ascii=False, default=str))
     else:
@@ -60,16 +56,10 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
     return 0
 
 
-def list_scaling_changes(records: Iterable[Record]) -> list[dict[str, Any]]:
-    """Return the last changes to the replicas or their bounds that were written, each with its time, oldest first."""
-    changes = [
-        {"at": record["at"], **change}
-        for record in records
-        if _has_written_scaling(record)
-        for change in record.get("changes", ())
-        if change["field"] in (MIN, MAX, REPLICAS)
-    ]
-    return changes[-MAX_SCALING_CHANGES:]
+def _scaling_changes(record: Record) -> list[dict[str, Any]]:
+    """Return a record's changes to the replicas or their bounds that were written, each with its time."""
+    changes = record.get("changes", ()) if _has_written_scaling(record) else ()
+    return [{"at": record["at"], **change} for change in changes if change["field"] in (MIN, MAX, REPLICAS)]
 
 
 def _has_written_scaling(record: Record) -> bool:
@@ -109,15 +99,24 @@ def resolve_policy_key(settings: Settings, folder: Path, policy: str) -> str:
     raise ConfigError(f"{policy}: no such policy; known are {', '.join(sorted(known_keys)) or 'none'}{errors}")
 
 
-def _split_records_at(folder: Path, key: str, at: float) -> tuple[list[Record], list[Record]]:
-    """Return a policy's journal records up to `at`, and the later ones; raise if none is that early."""
-    records = records_after(folder, key, 0.0)
-    if not records:
+def _read_decision(folder: Path, key: str, at: float) -> dict[str, Any]:
+    """Return a policy's last record up to `at`, its last scaling changes until then, and the net changes since.
+
+    Raises `TrimtabError` if no record is that early.
+    """
+    records = iter(records_after(folder, key, 0.0))
+    following = next(records, None)
+    if following is None:
         raise TrimtabError(f"journal {folder}: no record of {key}: no change has been made or blocked yet")
-    earlier = [record for record in records if record["at"] <= at]
-    if not earlier:
-        first_time = datetime.fromtimestamp(records[0]["at"], UTC).isoformat(timespec="seconds")
+    if following["at"] > at:
+        first_time = datetime.fromtimestamp(following["at"], UTC).isoformat(timespec="seconds")
         raise TrimtabError(
             f"journal {folder}: the first record of {key} is from {first_time}, after the requested time"
         )
-    return earlier, records[len(earlier) :]
+    scaling: deque[dict[str, Any]] = deque(maxlen=MAX_SCALING_CHANGES)
+    while following is not None and following["at"] <= at:
+        record = following
+        scaling += _scaling_changes(record)
+        following = next(records, None)
+    since = [] if following is None else net_changes(chain([following], records))
+    return {"record": record, "scaling": list(scaling), "since": since}

@@ -6,6 +6,7 @@ import errno
 import json
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
@@ -93,18 +94,21 @@ def list_parts(folder: Path) -> list[Path]:
     return sorted((path for path in folder.iterdir() if _is_part(path.name)), key=_part_sort_key)
 
 
-def read_records(part: Path, containing: str = "") -> Iterator[dict[str, Any]]:
-    """Yield the records of one journal file in order, skipping torn lines.
+def read_records(part: Path, containing: str = "", start: int = 0) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Yield the records of one journal file in order, each with its offset, skipping torn lines.
 
     Args:
         containing: only lines with this text are parsed.
+        start: the offset of the first line to read.
 
     Raises:
-        OSError: the file cannot be read.
+        OSError: the file cannot be read. One that the controller has deleted meanwhile has no records.
     """
-    with part.open("rb") as file:
+    with suppress(FileNotFoundError), part.open("rb") as file:
         needle = containing.encode()
+        end = file.seek(start)
         for line in file:
+            end += len(line)
             if needle not in line:
                 continue
             try:
@@ -112,7 +116,7 @@ def read_records(part: Path, containing: str = "") -> Iterator[dict[str, Any]]:
             except ValueError:
                 continue
             if isinstance(record, dict) and isinstance(record.get("at"), int | float):
-                yield record
+                yield end - len(line), record
 
 
 def _is_part(name: str) -> bool:

@@ -1,8 +1,11 @@
-"""Search the journal."""
+"""Search the journal, one record at a time: parsed as a whole, it would not fit into the controller's container."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -12,14 +15,21 @@ from trimtab_controller.journal.file import list_parts, read_records
 Record = dict[str, Any]
 
 
-def records_after(folder: Path, policy: str, at: float) -> list[Record]:
-    """Return a policy's journal records after the timestamp `at`, oldest first.
+def records_after(folder: Path, policy: str, at: float) -> Iterator[Record]:
+    """Yield a policy's journal records after the timestamp `at`, oldest first, even if the clock was set back.
 
     Raises:
         TrimtabError: the journal cannot be read.
     """
-    found = (record for record in _read(folder, json.dumps(policy)) if record.get("policy") == policy)
-    return sorted((record for record in found if record["at"] > at), key=lambda record: float(record["at"]))
+    with _translate_errors(folder):
+        positions = [
+            (record["at"], part, offset)
+            for part in list_parts(folder)
+            for offset, record in read_records(part, json.dumps(policy))
+            if record.get("policy") == policy and record["at"] > at
+        ]
+        for _, part, offset in sorted(positions, key=lambda position: position[0]):
+            yield from (record for _, record in islice(read_records(part, start=offset), 1))
 
 
 def recorded_policies(folder: Path) -> set[str]:
@@ -28,12 +38,14 @@ def recorded_policies(folder: Path) -> set[str]:
     Raises:
         TrimtabError: the journal cannot be read.
     """
-    return {str(record.get("policy")) for record in _read(folder)}
+    with _translate_errors(folder):
+        return {str(record.get("policy")) for part in list_parts(folder) for _, record in read_records(part)}
 
 
-def _read(folder: Path, containing: str = "") -> list[Record]:
-    """Return all records in the journal whose line contains the given text."""
+@contextmanager
+def _translate_errors(folder: Path) -> Iterator[None]:
+    """Raise a failure to read the journal as a `TrimtabError`."""
     try:
-        return [record for part in list_parts(folder) for record in read_records(part, containing)]
+        yield
     except OSError as error:
         raise TrimtabError(f"journal {folder}: {error.strerror}") from error

@@ -6,7 +6,7 @@ ones only. Each decision starts from the values that were in effect then, so one
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
@@ -16,10 +16,11 @@ from trimtab_controller.decide.admission import NO_COUNTERS, counter_increase
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.codec import decode_snapshot
 from trimtab_controller.model.plan import Plan
-from trimtab_controller.model.snapshot import Known, Published, ServiceSnapshot
+from trimtab_controller.model.snapshot import AdmissionCounters, Known, Published, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState, read_only
 
 Record = Mapping[str, Any]
+AdmissionReading = tuple[float, AdmissionCounters]
 BOUNDS = ("minReplicas", "maxReplicas")
 
 
@@ -60,10 +61,16 @@ def replay(policy: LoadPolicy, records: Iterable[Record]) -> Iterator[ReplayedDe
         yield ReplayedDecision(record, plan)
 
 
-def admission_totals(records: Iterable[Record]) -> dict[str, int] | None:
-    """Sum the gateways' counts from the first to the last record that has them; None if fewer than two have."""
-    snapshots = (snapshot_of(record) for record in records if record.get("inputs", {}).get("admission"))
-    readings = [(one.at, one.admission.value or NO_COUNTERS) for one in snapshots if isinstance(one.admission, Known)]
+def read_admission(record: Record) -> AdmissionReading | None:
+    """Return a record's time and the gateways' counters; None if it has none."""
+    if not record.get("inputs", {}).get("admission"):
+        return None
+    snapshot = snapshot_of(record)
+    return (snapshot.at, snapshot.admission.value or NO_COUNTERS) if isinstance(snapshot.admission, Known) else None
+
+
+def admission_totals(readings: Sequence[AdmissionReading]) -> dict[str, int] | None:
+    """Sum the gateways' counts from the first reading to the last; None if there are fewer than two."""
     increases = [counter_increase(before, after, since, at) for (since, before), (at, after) in pairwise(readings)]
     if not increases:
         return None

@@ -50,10 +50,10 @@ def test_day_is_split_into_parts_and_the_oldest_are_deleted(tmp_path, monkeypatc
     sizes = [part.stat().st_size for part in list_parts(tmp_path)]
     assert all(size <= 1200 for size in sizes)
     assert sum(sizes) <= 5000 + 1200
-    kept = [record["number"] for part in list_parts(tmp_path) for record in read_records(part)]
+    kept = [record["number"] for part in list_parts(tmp_path) for _, record in read_records(part)]
     assert kept == list(range(kept[0], 200))
     assert Journal(tmp_path).write(DAY + 200, {"number": 200}) is None
-    assert list(read_records(list_parts(tmp_path)[-1]))[-1]["number"] == 200
+    assert list(read_records(list_parts(tmp_path)[-1]))[-1][1]["number"] == 200
 
 
 def test_parts_are_ordered_by_number_not_by_name(tmp_path):
@@ -74,7 +74,7 @@ def test_truncated_line_is_skipped_and_does_not_corrupt_the_next(tmp_path, torn)
     with part.open("ab") as file:
         file.write(torn)
     Journal(tmp_path).write(DAY + 1.0, {"n": 2})
-    assert [record["n"] for record in read_records(part)] == [1, 2]
+    assert [record["n"] for _, record in read_records(part)] == [1, 2]
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -16,8 +18,14 @@ from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.explain import resolve_policy_key
 from trimtab_controller.commands.table import format_value, table
 from trimtab_controller.commands.time_args import parse_time
-from trimtab_controller.journal.read import records_after
-from trimtab_controller.replay.journal_replay import ReplayedDecision, admission_totals, has_inputs, replay
+from trimtab_controller.journal.read import Record, records_after
+from trimtab_controller.replay.journal_replay import (
+    AdmissionReading,
+    ReplayedDecision,
+    admission_totals,
+    read_admission,
+    replay,
+)
 
 MAX_ROWS = 40
 
@@ -46,69 +54,86 @@ def replay_journal(
     if current_policy is None:
         raise ConfigError(f"{key}: the journal knows it, the folder {settings.policies} has no such policy")
     start_time = 0.0 if since is None else parse_time(since, now or SYSTEM_CLOCK.now().astimezone(), flag="--since")
-    records = records_after(folder, key, start_time)
-    replayed = list(replay(current_policy, records))
-    if not replayed:
+    report = _Report(key)
+    for step in replay(current_policy, report.count(records_after(folder, key, start_time))):
+        report.add(step)
+    if not report.times:
         then = "" if since is None else f" since {since}"
         raise TrimtabError(
             f"journal {folder}: nothing was changed or held for {key}{then}, so there is nothing to replay"
         )
-    comparisons = [(step, step.differences()) for step in replayed]
-    if as_json:
-        print_safe(json.dumps(_to_json(key, records, comparisons), indent=2, ensure_ascii=False))
-    else:
-        print_safe(_to_text(key, records, comparisons))
+    print_safe(json.dumps(_to_json(report), indent=2, ensure_ascii=False) if as_json else _to_text(report))
     return 0
 
 
-Comparisons = list[tuple[ReplayedDecision, dict[str, tuple[Any, Any]]]]
+@dataclass(slots=True)
+class _Report:
+    """What is printed of a replay. It keeps no record's inputs, which take most of the journal.
+
+    Args:
+        times: when the replayed decisions were made.
+        differ: the decisions whose values differ from the recorded ones.
+    """
+
+    policy: str
+    records: int = 0
+    times: list[float] = field(default_factory=list)
+    differ: list[dict[str, Any]] = field(default_factory=list)
+    admission: list[AdmissionReading] = field(default_factory=list)
+
+    def count(self, records: Iterable[Record]) -> Iterator[Record]:
+        """Pass the records on, and count them."""
+        for record in records:
+            self.records += 1
+            yield record
+
+    def add(self, step: ReplayedDecision) -> None:
+        """Note a replayed decision."""
+        at = step.record["at"]
+        self.times.append(at)
+        if reading := read_admission(step.record):
+            self.admission.append(reading)
+        if numbers := {name: {"then": then, "now": now} for name, (then, now) in step.differences().items()}:
+            self.differ.append(
+                {"at": at, "numbers": numbers, "then": step.record["sentence"], "now": step.plan.sentence()}
+            )
 
 
-def _to_json(key: str, records: list[dict[str, Any]], comparisons: Comparisons) -> dict[str, Any]:
+def _to_json(report: _Report) -> dict[str, Any]:
     """Build the JSON report of the replayed decisions whose values differ from the recorded ones."""
-    admission = admission_totals(step.record for step, _ in comparisons)
+    admission = admission_totals(report.admission)
     return {
-        "policy": key,
-        "records": len(records),
-        "replayed": len(comparisons),
+        "policy": report.policy,
+        "records": report.records,
+        "replayed": len(report.times),
         **({} if admission is None else {"admission": admission}),
-        "differ": [
-            {
-                "at": step.record["at"],
-                "numbers": {name: {"then": then, "now": now} for name, (then, now) in differences.items()},
-                "then": step.record["sentence"],
-                "now": step.plan.sentence(),
-            }
-            for step, differences in comparisons
-            if differences
-        ],
+        "differ": report.differ,
     }
 
 
-def _to_text(key: str, records: list[dict[str, Any]], comparisons: Comparisons) -> str:
+def _to_text(report: _Report) -> str:
     """Render a table of the values that differ between recorded and replayed decisions, with a summary."""
-    differ = [(step, differences) for step, differences in comparisons if differences]
+    differ = report.differ
     rows = [
-        (_format_utc(step.record["at"]), name, format_value(then), format_value(now))
-        for step, differences in differ
-        for name, (then, now) in sorted(differences.items())
+        (_format_utc(decision["at"]), name, format_value(values["then"]), format_value(values["now"]))
+        for decision in differ
+        for name, values in sorted(decision["numbers"].items())
     ]
-    span = f"{_format_utc(comparisons[0][0].record['at'])} to {_format_utc(comparisons[-1][0].record['at'])}"
-    lines = [f"{key}  {len(comparisons)} of {len(records)} records replayed, {span}"]
+    span = f"{_format_utc(report.times[0])} to {_format_utc(report.times[-1])}"
+    lines = [f"{report.policy}  {len(report.times)} of {report.records} records replayed, {span}"]
     if rows:
         lines.append(table(("AT", "WHAT", "THEN", "NOW"), rows[:MAX_ROWS], "  "))
     if len(rows) > MAX_ROWS:
         lines.append(f"  and {len(rows) - MAX_ROWS} more")
-    counts = Counter(name.partition(" ")[0] for _, differences in differ for name in differences)
+    counts = Counter(name.partition(" ")[0] for decision in differ for name in decision["numbers"])
     summary = ", ".join(f"{name} {count} times" for name, count in sorted(counts.items()))
     lines.append(f"  other numbers in {len(differ)} of them" + (f": {summary}" if summary else ""))
-    if admission := admission_totals(step.record for step, _ in comparisons):
+    if admission := admission_totals(report.admission):
         lines.append(
             f"  SLO violations at the gateway: {admission['refused']:,} of {admission['requests']:,} requests refused, "
             f"{admission['late']:,} late; up to {admission['most_waiting']:,} waited"
         )
-    incomplete_count = sum(not has_inputs(record) for record in records)
-    if incomplete_count:
+    if incomplete_count := report.records - len(report.times):
         lines.append(f"  {incomplete_count} records have incomplete inputs and were skipped")
     return "\n".join(lines)
 

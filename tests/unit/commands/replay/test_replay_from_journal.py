@@ -47,7 +47,7 @@ def test_edited_policy_shows_which_decisions_would_differ(settings, capsys):
 
 
 def test_journal_record_decodes_to_its_original_snapshot(settings):
-    records = records_after(Path(settings.journal), KEY, 0.0)
+    records = list(records_after(Path(settings.journal), KEY, 0.0))
     snapshot = snapshot_of(records[-1])
     b = next(i for i in snapshot.instances if i.name == "b")
     assert {s.value: type(x).__name__ for s, x in b.signals.items()} == {
