@@ -19,8 +19,12 @@ Any other exception is a bug: the loop logs its traceback, changes nothing, and 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from traceback import clear_frames
+from typing import TypeVar
 
 from trimtab_common.terminal import printable
+
+E = TypeVar("E", bound=BaseException)
 
 
 class TrimtabError(Exception):
@@ -133,8 +137,24 @@ class NotFound(DependencyError):
     """No such object (404)."""
 
 
+def drop_frames(error: E) -> E:
+    """Remove an error's traceback and causes, so that it can be stored, and return it.
+
+    Their frames hold the response that was being read. They usually also hold whatever stores the error, and the
+    garbage collector may not free that cycle for many ticks.
+    """
+    chain: list[BaseException] = [error]
+    while chain:
+        link = chain.pop()
+        chain += filter(None, (link.__cause__, link.__context__))
+        clear_frames(link.__traceback__)
+        link.__traceback__ = link.__cause__ = link.__context__ = None
+    return error
+
+
 def as_dependency_error(system: str, error: Exception) -> DependencyError:
-    """Return a `DependencyError` unchanged, and wrap any other exception as an unreadable response from `system`."""
+    """Drop a caught error's frames. Unless it is a `DependencyError`, wrap it as an unreadable response."""
+    drop_frames(error)
     if isinstance(error, DependencyError):
         return error
     return Rejected(system, f"the answer cannot be read ({type(error).__name__})")

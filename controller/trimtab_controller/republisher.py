@@ -24,6 +24,7 @@ from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import retain_only
 from trimtab_controller.model.tick import TickReport
+from trimtab_controller.observe.kubernetes.pod_selectors import PodSelector
 from trimtab_controller.observe.kubernetes.pod_watch import PodWatch, find_outdated
 from trimtab_controller.report.problem_log import BugLog, ProblemLog
 
@@ -74,7 +75,7 @@ class Republisher:
         self._finished_at = -inf
 
     def update(self, policies: Sequence[LoadPolicy], report: TickReport) -> None:
-        """Take over the rankings of a finished tick, and watch the namespaces of their pods."""
+        """Take over the rankings of a finished tick, and watch their pods."""
         by_key = {policy.key: policy for policy in policies}
         rosters = self._loop.observer.membership.rosters
         for tick in report.parts():
@@ -84,16 +85,21 @@ class Republisher:
                 self._ranked[policy.key] = _Ranked(policy, tick.service, publish)
             else:
                 self._ranked.pop(policy.key, None)
-        self._follow_namespaces()
+        self._follow_pods()
 
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self._ranked)
-        self._follow_namespaces()
+        self._follow_pods()
 
-    def _follow_namespaces(self) -> None:
-        """Watch the namespaces that have a ranking, and no others."""
-        self.watch.follow({ranked.policy.metadata.namespace for ranked in self._ranked.values()})
+    def _follow_pods(self) -> None:
+        """Watch the pods that can enter or leave a ranking, and no others."""
+        rosters = self._loop.observer.membership.rosters
+        selectors: dict[str, set[PodSelector]] = {}
+        for key in self._ranked.keys() & rosters.keys():
+            namespace = self._ranked[key].policy.metadata.namespace
+            selectors.setdefault(namespace, set()).update(rosters[key].candidate_selectors())
+        self.watch.follow(selectors)
 
     def _request_run(self) -> None:
         """Schedule a run, unless one is waiting to start. Any thread may call this."""

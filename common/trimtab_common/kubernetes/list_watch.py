@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -40,6 +40,7 @@ class ListWatch:
 
     Args:
         connect: returns the client. It is called in the thread, and again after a failure.
+        selectors: the query parameters that restrict it to some of the objects.
         poll_seconds: returns the current time between two lists while there is no watch. Without it, there are none.
     """
 
@@ -49,11 +50,13 @@ class ListWatch:
         path: str,
         subscriber: Subscriber,
         *,
+        selectors: Mapping[str, str] | None = None,
         poll_seconds: Callable[[], float] | None = None,
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self._connect = connect
         self._path = path
+        self._selectors = selectors or {}
         self._subscriber = subscriber
         self._poll_seconds = poll_seconds
         self._clock = clock
@@ -84,6 +87,7 @@ class ListWatch:
         self._subscriber.on_list(self._list())
         self._watch = watch = self._connect().watch(self._path)
         watch.version = self._listed_version
+        watch.selectors = self._selectors
         on_open: Callable[[], None] | None = self._subscriber.on_synced
         while not self._stopped.is_set():
             earliest_restart = Deadline.after(MIN_WATCH_SECONDS, self._clock)
@@ -107,7 +111,7 @@ class ListWatch:
     def _list(self) -> Iterator[dict[str, Any]]:
         """Yield all objects, and note the resource version from which to watch."""
         kube = self._connect()
-        query = {"limit": str(PAGE_SIZE)}
+        query = {**self._selectors, "limit": str(PAGE_SIZE)}
         while True:
             page = kube.get(self._path, query=query, deadline=Deadline.after(PAGE_SECONDS, self._clock))
             yield from page.get("items") or ()

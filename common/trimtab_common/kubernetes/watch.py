@@ -43,6 +43,8 @@ class Watch:
         self._is_stopped = False
         self.version = 0
         """The resource version from which `events` continues; 0 if the last watch did not end normally."""
+        self.selectors: Mapping[str, str] = {}
+        """The query parameters that restrict it to some of the objects."""
 
     def events(self, on_open: Callable[[], None] | None = None) -> Iterator[WatchEvent]:
         """Yield each change or deletion since `version`, until the watch ends or is stopped.
@@ -58,7 +60,7 @@ class Watch:
         parameters = {"watch": "true", "resourceVersion": start, "timeoutSeconds": WATCH_SECONDS}
         if start:  # with version 0, bookmarks request a streaming list, which needs a recent etcd
             parameters["allowWatchBookmarks"] = "true"
-        query = urlencode(parameters)
+        query = urlencode({**self.selectors, **parameters})
         try:
             self._response = response = self._pool.request(
                 "GET",

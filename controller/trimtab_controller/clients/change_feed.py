@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from structlog.typing import FilteringBoundLogger
@@ -25,6 +25,7 @@ class ChangeFeed:
 
     Args:
         consequence: what is worse without a watch, for the log.
+        selectors: the query parameters that restrict it to some of the objects.
         poll_seconds: returns the current time between two polls. Without it, nothing replaces a failed watch.
     """
 
@@ -39,6 +40,7 @@ class ChangeFeed:
         consequence: str,
         log: FilteringBoundLogger,
         clock: Clock,
+        selectors: Mapping[str, str] | None = None,
         poll_seconds: Callable[[], float] | None = None,
     ) -> None:
         self._resource = plural
@@ -52,7 +54,9 @@ class ChangeFeed:
         self.is_polling = False
         """Whether the last watch has failed."""
         path = resource_path(api, plural, namespace)
-        self.stop = ListWatch(lambda: kube, path, self, poll_seconds=poll_seconds, clock=clock).stop
+        self.stop = ListWatch(
+            lambda: kube, path, self, selectors=selectors, poll_seconds=poll_seconds, clock=clock
+        ).stop
 
     def on_list(self, objects: Iterator[dict[str, Any]]) -> None:
         """Pass on each object as if it had changed."""

@@ -9,6 +9,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.logs import configure
 from trimtab_common.policy.presets import load_preset
+from trimtab_common.policy.roles import ROLE_LABEL, Role
 from trimtab_common.policy.schema import Spec
 from trimtab_common.settings import Settings
 from trimtab_common.terminal import print_safe
@@ -64,7 +65,8 @@ def _warnings_about_pods(app: App, snapshot: Snapshot) -> list[str]:
     observer = app.loop.observer
     deadline = Deadline.after(2.0 * app.settings.kubernetes_timeout_seconds, app.clock)
     rosters = observer.membership.rosters
-    pods = read_pods(app.kube, namespaces_with_roles(app.store.policies, rosters), deadline)
+    namespaces = namespaces_with_roles(app.store.policies, rosters)
+    pods = read_pods(app.kube, namespaces, {ROLE_LABEL: Role.PREFILL}, deadline)
     shutdown = read_shutdown_warnings(app.kube, app.store.policies, rosters, snapshot.services, deadline)
     probes = read_probe_warnings(app.kube, app.store.policies, snapshot.services, deadline)
     return [*observer.notices.values(), *describe_unused_prefill_pods(rosters, pods), *shutdown, *probes]

@@ -31,7 +31,6 @@ from trimtab_controller.model.snapshot import (
     Instance,
     Known,
     NotAsked,
-    Reading,
     ServiceSnapshot,
     Snapshot,
     Unknown,
@@ -55,13 +54,12 @@ from trimtab_controller.observe.diagnosis.metrics_diagnoser import expected_prob
 from trimtab_controller.observe.diagnosis.role_warnings import describe_wrong_roles
 from trimtab_controller.observe.external_queue import ExternalQueue
 from trimtab_controller.observe.gateway_signals import with_gateway_signals
-from trimtab_controller.observe.kubernetes.membership import Membership, lacks_namespace_pods
+from trimtab_controller.observe.kubernetes.discovery import discover_pods
+from trimtab_controller.observe.kubernetes.membership import Membership
 from trimtab_controller.observe.kubernetes.reader import (
     KUBERNETES_OFF_REASON,
-    KubeView,
     needs_kubernetes,
     read_kubernetes,
-    read_pods,
     unknown_view,
 )
 from trimtab_controller.observe.kubernetes.roster import (
@@ -71,6 +69,7 @@ from trimtab_controller.observe.kubernetes.roster import (
     instance_names,
     pod_identity,
 )
+from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.metrics_reader import MetricsReader, MetricsResult, failed_metrics
 from trimtab_controller.observe.plain_list import PlainListReader
 from trimtab_controller.observe.prometheus.client import SYSTEM as PROMETHEUS
@@ -125,7 +124,7 @@ class Observer:
         """The policies whose state need not be read, as this replica has written it."""
         self._metrics_call: BackgroundCall[MetricsResult] = BackgroundCall(PROMETHEUS, clock)
         self._kube_call: BackgroundCall[Views[KubeView]] = BackgroundCall(KUBERNETES, clock)
-        self._pods_call: BackgroundCall[dict[str, Reading[tuple[Pod, ...]]]] = BackgroundCall(KUBERNETES, clock)
+        self._pods_call: BackgroundCall[Views[KubeView]] = BackgroundCall(KUBERNETES, clock)
         self._pods_refresh_call: BackgroundCall[Views[KubeView]] = BackgroundCall(KUBERNETES, clock)
         self._redis_call: BackgroundCall[Views[RedisView]] = BackgroundCall(REDIS, clock)
 
@@ -142,8 +141,8 @@ class Observer:
         self._metrics_call.start(lambda: self.metrics.read(scraped, at, reader_deadline))
         uses_kubernetes = kube is not None and any(map(needs_kubernetes, policies))
         if kube is not None and uses_kubernetes:
-            spanning = self.membership.spanning(policies)
-            self._kube_call.start(lambda: read_kubernetes(kube, policies, reader_deadline, spanning=spanning))
+            scopes = self.membership.scopes(policies)
+            self._kube_call.start(lambda: read_kubernetes(kube, policies, reader_deadline, scopes=scopes))
         self._redis_call.start(lambda: read_redis(self._redis, policies, self.own, now=at))
         for reader in self._external_queues:
             reader.start(policies, at)
@@ -166,7 +165,7 @@ class Observer:
             )
             for policy in policies
         }
-        self._add_namespace_pods(policies, views, evidence, reader_deadline)
+        kube_problems += self._add_unlisted_pods(policies, views, evidence, reader_deadline)
         self.membership.learn_scale_targets(policies, views)
         warnings: list[Problem] = []
         expected: set[Problem] = set()
@@ -236,27 +235,27 @@ class Observer:
         views, _ = read_redis(self._redis, policies, {policy.key for policy in policies})
         return {key: known(view.traffic) for key, view in views.items()}
 
-    def _add_namespace_pods(
+    def _add_unlisted_pods(
         self,
         policies: Sequence[LoadPolicy],
         views: dict[str, KubeView],
         evidence: Mapping[str, Evidence],
         deadline: Deadline,
-    ) -> None:
-        """Add the namespace's pods to the views of the policies whose series have just shown a need for them."""
+    ) -> list[Problem]:
+        """Add the pods to which this tick's series or the ranking point to the views, and return the problems."""
         kube = self._kube
-        lacking = [
-            policy for policy in policies if lacks_namespace_pods(policy, views[policy.key], evidence[policy.key])
-        ]
-        if kube is None or not lacking:
-            return
-        namespaces = {policy.metadata.namespace for policy in lacking}
-        self._pods_call.start(lambda: read_pods(kube, namespaces, deadline))
-        pods = _result_or_fallback(
-            self._pods_call, deadline, lambda error: dict.fromkeys(namespaces, Unknown(error.message))
-        )
-        for policy in lacking:
-            views[policy.key] = replace(views[policy.key], namespace_pods=pods[policy.metadata.namespace])
+        unlisted = self.membership.unlisted(policies, views, evidence)
+        if kube is None or not unlisted:
+            return []
+
+        def unknown_pods(policy: LoadPolicy, reason: str) -> KubeView:
+            return views[policy.key].with_pods(Unknown(reason))
+
+        self._pods_call.start(lambda: discover_pods(kube, unlisted, views, deadline))
+        fallback = partial(_unknown_views, [policy for policy, _ in unlisted], unknown_pods)
+        discovered, problems = _result_or_fallback(self._pods_call, deadline, fallback)
+        views |= discovered
+        return problems
 
     def _build_service_snapshot(
         self,

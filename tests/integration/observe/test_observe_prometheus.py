@@ -18,7 +18,7 @@ from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import Absent, Fresh, Invalid, Stale
 from trimtab_controller.model.snapshot import Known
 from trimtab_controller.observe import observer
-from trimtab_controller.observe.kubernetes.reader import KubeView
+from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.prometheus.series_matching import classify_samples
 from trimtab_controller.observe.redis import RedisView
@@ -161,7 +161,7 @@ def test_missing_series_are_no_problem_at_zero_replicas(url, policy, monkeypatch
     pods = tuple(Pod("a", "u", "10.0.0.1", is_ready, False, workload="Deployment/svc") for is_ready in ready)
     view = KubeView(pods=Known(pods), selected=True)
     monkeypatch.setattr(observer, "read_kubernetes", lambda *_, **__: ({made.key: view}, []))
-    monkeypatch.setattr(observer, "read_pods", lambda *_, **__: {})
+    monkeypatch.setattr(observer, "discover_pods", lambda *_: ({}, []))
     monkeypatch.setattr(observer, "read_redis", lambda *_, **__: ({made.key: RedisView(Known(None))}, []))
     settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS)
     with closing(observer.Observer(settings, kube=object(), redis=None)) as reader:

@@ -7,6 +7,8 @@ from trimtab_common.errors import Denied
 from trimtab_common.kubernetes.list_watch import MIN_WATCH_SECONDS
 from trimtab_common.kubernetes.watch import WatchEvent
 from trimtab_controller.clients.change_feed import REFUSED_RETRY_SECONDS, RETRY_SECONDS, ChangeFeed
+from trimtab_controller.observe.kubernetes.pod_selectors import PodSelector
+from trimtab_controller.observe.kubernetes.pod_watch import PodWatch
 
 EXPIRED = ()
 """A watch whose resource version is too old."""
@@ -92,3 +94,14 @@ def test_a_collection_that_may_not_be_watched_is_polled(clock):
     names, (warning,) = follow(clock, kube, 7, poll_seconds=lambda: 2.0)
     assert (names, len(kube.watched_from)) == (["a"] * 4, 1)
     assert "polling every 2 s instead" in warning["message"]
+
+
+def test_similar_selectors_share_one_list_and_one_watch_that_leave_out_other_pods(clock):
+    kube = ScriptedKube()
+    watch = PodWatch(kube, lambda: None, structlog.get_logger(), clock)
+    watch.follow({"models": {PodSelector("app=a"), PodSelector("app=b")}})
+    clock.advance(0.5 * MIN_WATCH_SECONDS)
+    watch.follow({})
+    clock.settle()
+    assert [query["labelSelector"] for _, query in kube.asked] == ["app in (a,b)"]
+    assert kube.selectors == {"labelSelector": "app in (a,b)"}

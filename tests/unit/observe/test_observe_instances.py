@@ -5,7 +5,7 @@ import pytest
 from trimtab_common.kubernetes.pods import Pod, parse_pod
 from trimtab_controller.model.snapshot import Known, Unknown
 from trimtab_controller.observe.diagnosis.instance_warnings import warn_disallowed_addresses, warn_unrouted_pods
-from trimtab_controller.observe.kubernetes.reader import KubeView
+from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.observer import build_instances
 from trimtab_controller.observe.prometheus.promql import ScrapeInfo
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics

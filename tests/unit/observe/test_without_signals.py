@@ -26,7 +26,7 @@ from trimtab_controller.model.snapshot import (
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.traffic import EndpointTraffic, Traffic
 from trimtab_controller.observe import metrics_reader, observer
-from trimtab_controller.observe.kubernetes.reader import KubeView
+from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.redis import RedisView
 
 A, B = "http://10.0.0.1:8000", "http://10.0.0.2:8000"

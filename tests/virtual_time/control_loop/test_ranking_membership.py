@@ -102,7 +102,7 @@ def test_a_ranking_that_must_be_kept_still_loses_its_deleted_pods(world):
 
 def test_a_missing_permission_for_services_is_logged_once_and_is_no_outage(world):
     status = json.dumps({"kind": "Status", "code": 403, "reason": "Forbidden", "message": "forbidden"}).encode()
-    world.to_kubernetes.behave(Answer(403, status, {}, lambda _, target: target.endswith("/services")))
+    world.to_kubernetes.behave(Answer(403, status, {}, lambda _, target: "/services" in target))
     controller = world.start_controller()
     world.run_ticks(3)
     (line,) = controller.lines("server discovery")

@@ -18,11 +18,9 @@ from trimtab_controller.model.snapshot import (
     Unknown,
     known,
 )
-from trimtab_controller.observe.kubernetes.reader import (
-    KubeView,
-    publishes,
-)
+from trimtab_controller.observe.kubernetes.reader import publishes
 from trimtab_controller.observe.kubernetes.roster import Roster, pod_identity
+from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.prometheus.promql import SignalQuery
 from trimtab_controller.observe.prometheus.series_matching import (
     DEFAULT_SCRAPE_INTERVAL_SECONDS,

@@ -9,7 +9,7 @@ from hashlib import sha256
 from math import ceil, inf
 
 from trimtab_common.deadline import Deadline
-from trimtab_common.errors import DependencyError, NotFound, Rejected, TimedOut, Unreachable
+from trimtab_common.errors import DependencyError, NotFound, Rejected, TimedOut, Unreachable, drop_frames
 from trimtab_common.policy.presets import Preset, load_preset
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.scrape_defaults import SCRAPES_PER_WINDOW
@@ -179,7 +179,7 @@ class _RetryingRunner(QueryRunner):
                 lambda limit: require_complete(self.server.read(batch.query, self.at, limit, labels))
             )
         except DependencyError as error:
-            self.error = error
+            self.error = drop_frames(error)
             raise
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import groupby, pairwise
 from math import ceil, isnan, nan
 
-from trimtab_common.errors import Denied, DependencyError
+from trimtab_common.errors import Denied, DependencyError, drop_frames
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.observe.history.gaps import Gap
 from trimtab_controller.observe.history.promql import LATENCY_COLUMNS
@@ -186,7 +186,7 @@ def _fill_scrape_gaps(history_queries: HistoryQueries, since: int, columns: Mapp
                     if (value := _read_value(history_queries.retrier, query, ends)) is not None:
                         columns[column][missed.start : missed.stop] = array("d", [value]) * len(missed)
                 except DependencyError as error:
-                    failures[column] = error
+                    failures[column] = drop_frames(error)
         gaps += [Gap.after(failure, since + MINUTE * missed[0], ends, column) for column, failure in failures.items()]
         if not isnan(columns[Column.RATE][missed[0]]):
             serving = columns[Column.SERVING]

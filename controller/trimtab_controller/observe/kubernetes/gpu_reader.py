@@ -14,6 +14,7 @@ from trimtab_controller.model.snapshot import (
     Unknown,
 )
 from trimtab_controller.observe.kubernetes.gpus import LEADER_WORKER_SET, LWS_NAME_LABEL, gpu_usage
+from trimtab_controller.observe.kubernetes.pod_selectors import PodSelector
 from trimtab_controller.observe.kubernetes.tick_reader import PLURALS, TickReader, read_scale
 
 
@@ -49,7 +50,8 @@ def read_gpu_usage(calls: TickReader, member: PoolMember, resource: str) -> Know
         return Known(GpuUsage(None, 0))
     if kind == LEADER_WORKER_SET:  # its scale selects only the leaders
         selector = f"{LWS_NAME_LABEL}={name}"
-    pods = calls.pods(namespace, selector) if selector else Unknown(f"{kind} {namespace}/{name} selects no pods")
+    no_selector = Unknown(f"{kind} {namespace}/{name} selects no pods")
+    pods = calls.pods(namespace, PodSelector(selector)) if selector else no_selector
     if isinstance(pods, Unknown):
         return pods
     usage = partial(gpu_usage, kind, pods=pods.value, resource=resource, stated_gpus=member.gpus_per_replica)

@@ -8,16 +8,17 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.kubernetes.client import KubeApi
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.model.problem import Problem
-from trimtab_controller.model.snapshot import Instance, Known, NotAsked, known
+from trimtab_controller.model.snapshot import Instance, Known, NotAsked
 from trimtab_controller.model.state import retain_only
-from trimtab_controller.observe.kubernetes.reader import KubeView, read_kubernetes
+from trimtab_controller.observe.kubernetes.discovery import discover_pods, find_unlisted
+from trimtab_controller.observe.kubernetes.pod_selectors import PodScope
+from trimtab_controller.observe.kubernetes.reader import read_kubernetes
 from trimtab_controller.observe.kubernetes.roster import (
     Evidence,
     Roster,
-    may_span_workloads,
-    pod_identity,
     update_roster,
 )
+from trimtab_controller.observe.kubernetes.view import KubeView
 
 _NOTHING_LEARNED = Roster()
 
@@ -51,19 +52,26 @@ class Membership:
             claimed.setdefault(key.partition("/")[0], set()).update(workloads)
         self._claimed = claimed
 
-    def spanning(self, policies: Iterable[LoadPolicy]) -> set[str]:
-        """Return the keys of the policies that have had servers beside their scaled workload."""
-        return {
-            policy.key
-            for policy in policies
-            if not self.rosters.get(policy.key, _NOTHING_LEARNED).workloads <= self._scaled.get(policy.key, set())
-        }
+    def scopes(self, policies: Iterable[LoadPolicy]) -> dict[str, PodScope]:
+        """Return where each policy's pods were last found, by its key."""
+        return {policy.key: self.rosters.get(policy.key, _NOTHING_LEARNED).scope for policy in policies}
+
+    def unlisted(
+        self, policies: Iterable[LoadPolicy], views: Mapping[str, KubeView], evidence: Mapping[str, Evidence]
+    ) -> list[tuple[LoadPolicy, set[str]]]:
+        """Return the policies whose views lack possible servers, each with those pods' names or addresses."""
+        unlisted = []
+        for policy in policies:
+            previous = self.rosters.get(policy.key, _NOTHING_LEARNED)
+            if identities := find_unlisted(policy, views[policy.key], evidence[policy.key], previous):
+                unlisted.append((policy, identities))
+        return unlisted
 
     def select(self, policy: LoadPolicy, view: KubeView, evidence: Evidence | None = None) -> Roster | None:
         """Return a policy's servers among the view's pods, by default with the last tick's evidence."""
         previous = self.rosters.get(policy.key, _NOTHING_LEARNED)
         claimed = self._claimed.get(policy.metadata.namespace, ())
-        if not view.selected or not isinstance(view.namespace_pods, NotAsked):  # it also has others' pods
+        if not view.selected or not isinstance(view.related_pods, NotAsked):  # it also has others' pods
             claimed = set(claimed) - self._scaled.get(policy.key, set())
         return update_roster(policy, view, evidence or previous.evidence, previous, claimed)
 
@@ -96,7 +104,10 @@ class Membership:
         self, kube: KubeApi, policies: Sequence[LoadPolicy], deadline: Deadline
     ) -> tuple[dict[str, KubeView], list[Problem]]:
         """Query Kubernetes for no more than it takes to select the policies' servers."""
-        return read_kubernetes(kube, policies, deadline, hpas=False, spanning=self.spanning(policies))
+        views, problems = read_kubernetes(kube, policies, deadline, hpas=False, scopes=self.scopes(policies))
+        unlisted = self.unlisted(policies, views, dict.fromkeys(views, Evidence()))
+        discovered, further_problems = discover_pods(kube, unlisted, views, deadline)
+        return views | discovered, [*problems, *further_problems]
 
     def read_ready(self, kube: KubeApi, policies: Sequence[LoadPolicy], deadline: Deadline) -> dict[str, int | None]:
         """Query Kubernetes for the current number of ready pods, by policy key."""
@@ -106,13 +117,3 @@ class Membership:
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
         retain_only(kept, self.rosters, self._scaled, self._asleep)
-
-
-def lacks_namespace_pods(policy: LoadPolicy, view: KubeView, evidence: Evidence) -> bool:
-    """Return whether series point to pods beside the scaled workload, and no Service says whether they belong."""
-    if not view.selected or not isinstance(view.pods, Known) or not isinstance(view.namespace_pods, NotAsked):
-        return False
-    if known(view.service_selector) or not may_span_workloads(policy):
-        return False
-    own = {pod_identity(policy, pod) for pod in view.pods.value}
-    return not (evidence.targets if evidence.has_answered else evidence.ranked) <= own

@@ -1,4 +1,4 @@
-"""Notice between ticks when a policy's servers change, by watching the pods of its namespace."""
+"""Notice between ticks when a policy's servers change, by watching their pods."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from trimtab_common.kubernetes.client import KubeApi
 from trimtab_common.kubernetes.pods import Pod, parse_pod
 from trimtab_common.kubernetes.watch import WatchEvent
 from trimtab_controller.clients.change_feed import ChangeFeed
+from trimtab_controller.observe.kubernetes.pod_selectors import PodSelector, merge_selectors
 from trimtab_controller.observe.kubernetes.roster import Roster
 
 ChangedPods = Mapping[str, Pod | None]
@@ -21,7 +22,7 @@ ChangedPods = Mapping[str, Pod | None]
 
 
 class PodWatch:
-    """Collects the pods that change in some namespaces.
+    """Collects the selected pods that change.
 
     Args:
         on_change: called from a watch's thread whenever there is something to `take`.
@@ -32,20 +33,22 @@ class PodWatch:
         self._on_change = on_change
         self._log = log
         self._clock = clock
-        self._feeds: dict[str, ChangeFeed] = {}
+        self._feeds: dict[tuple[str, PodSelector], ChangeFeed] = {}
         self._changed: dict[str, dict[str, Pod | None]] = {}
         self._lock = threading.Lock()
 
-    def follow(self, namespaces: Collection[str]) -> None:
-        """Watch exactly these namespaces from now on."""
-        for namespace in self._feeds.keys() - set(namespaces):
-            self._feeds.pop(namespace).stop()
-        for namespace in set(namespaces) - self._feeds.keys():
-            self._feeds[namespace] = ChangeFeed(
+    def follow(self, selectors: Mapping[str, Collection[PodSelector]]) -> None:
+        """Watch exactly the pods of these selectors, by namespace, from now on. Similar selectors share a watch."""
+        wanted = {(namespace, merged) for namespace, own in selectors.items() for merged, _ in merge_selectors(own)}
+        for unwanted in self._feeds.keys() - wanted:
+            self._feeds.pop(unwanted).stop()
+        for namespace, selector in wanted - self._feeds.keys():
+            self._feeds[namespace, selector] = ChangeFeed(
                 self._kube,
                 "v1",
                 "pods",
                 namespace,
+                selectors=selector.query(),
                 callback=partial(self.record, namespace),
                 consequence="a change in readiness reaches the ranking only with the next tick",
                 log=self._log,

@@ -8,7 +8,7 @@ followed while it is down.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from operator import attrgetter
 
 from trimtab_common.endpoints import SERVICE_LABEL, strip_port
@@ -17,7 +17,9 @@ from trimtab_common.policy.instance_labels import is_keyed_by_pod
 from trimtab_common.policy.roles import ROLE_LABEL
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.model.snapshot import Known, Published, Unknown, known
-from trimtab_controller.observe.kubernetes.reader import KubeView, publishes
+from trimtab_controller.observe.kubernetes.pod_selectors import PodScope, PodSelector
+from trimtab_controller.observe.kubernetes.reader import publishes
+from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.prometheus.promql import MODEL_LABEL
 from trimtab_controller.observe.prometheus.series_matching import DEFAULT_SCRAPE_INTERVAL_SECONDS, PolicyMetrics
 
@@ -58,7 +60,7 @@ class Roster:
         others: the names of those that are not of the scaled workload.
         excluded: the pods that might have been servers, but are not.
         is_complete: whether `pods` can be trusted even if it is empty.
-        selector: the pod selector of the policy's Service, if it has one.
+        scope: the selectors that find the policy's pods.
         follows_service: whether the servers were chosen among the Service's pods.
         is_service_confirmed: whether the Service has been seen to select a pod of the policy.
         workloads: the servers' workloads, whose new pods are candidates if there is no Service to follow.
@@ -73,7 +75,7 @@ class Roster:
     excluded: tuple[Pod, ...] = ()
     is_complete: bool = False
     evidence: Evidence = field(default_factory=Evidence)
-    selector: Mapping[str, str] | None = None
+    scope: PodScope = field(default_factory=PodScope)
     follows_service: bool = False
     is_service_confirmed: bool = False
     workloads: frozenset[str] = frozenset()
@@ -85,9 +87,15 @@ class Roster:
 
     def may_include(self, pod: Pod) -> bool:
         """Return whether a pod could become a server without any news from Prometheus."""
-        if self.follows_service and self.selector:
-            return pod.has_labels(self.selector)
+        if self.follows_service and self.scope.service:
+            return pod.has_labels(self.scope.service)
         return pod.workload in self.workloads
+
+    def candidate_selectors(self) -> set[PodSelector]:
+        """Return selectors for all pods that `may_include` accepts."""
+        if self.follows_service and self.scope.service:
+            return {PodSelector.of_labels(self.scope.service)}
+        return set(filter(None, (self.scope.scaled, *self.scope.workloads.values())))
 
     def never_scraped(self) -> list[Pod]:
         """Return the pods that have been ready for a while, and are excluded only for lack of a successful scrape."""
@@ -130,23 +138,29 @@ def update_roster(
     Args:
         claimed: the workloads in the policy's namespace that other policies scale.
     """
-    if isinstance(view.namespace_pods, Unknown):
+    if isinstance(view.related_pods, Unknown):
         return None
-    existing = known(view.namespace_pods if isinstance(view.namespace_pods, Known) else view.pods)
+    existing = known(view.related_pods if isinstance(view.related_pods, Known) else view.pods)
     if existing is None:
         return None
     own = known(view.pods) if view.selected else None
-    selector = previous.selector if isinstance(view.service_selector, Unknown) else known(view.service_selector)
+    selector = view.service_or(previous.scope.service)
     related = () if existing is own else _related_pods(policy, existing, selector, evidence, previous)
     # The two lists are read one after the other, so a new pod may be in only one of them.
     pods = {pod.name: pod for pod in (*related, *(own or ()))}
-    return _Selection(policy, tuple(pods.values()), own, evidence, previous=previous, claimed=claimed).roster(selector)
+    selection = _Selection(policy, tuple(pods.values()), own, evidence, previous=previous, claimed=claimed)
+    roster = selection.roster(selector)
+    # A confirmed Service covers all servers. Otherwise a workload's selector is kept while the workload matters.
+    relevant = () if roster.is_service_confirmed else roster.workloads | {pod.workload for pod in roster.excluded}
+    workloads = {name: each for name, each in view.related_selectors.items() if name in relevant}
+    scaled = PodSelector(view.workload_selector) if view.workload_selector else previous.scope.scaled
+    return replace(roster, scope=PodScope(selector, scaled if policy.spec.scaling else None, workloads))
 
 
 def _related_pods(
     policy: LoadPolicy, pods: Sequence[Pod], selector: Mapping[str, str] | None, evidence: Evidence, previous: Roster
 ) -> list[Pod]:
-    """Return the pods that have any link to the policy, so that the rules need not visit a whole large namespace."""
+    """Return the pods that have any link to the policy."""
     identify = attrgetter("name" if is_keyed_by_pod(policy) else "ip")
     named = evidence.targets | evidence.ranked
     workloads = previous.workloads | {pod.workload for pod in pods if identify(pod) in named}
@@ -231,7 +245,6 @@ class _Selection:
             excluded=tuple(pod for pod in self._pods if pod.name in considered and pod.name not in names),
             is_complete=is_known and can_name,
             evidence=self._evidence,
-            selector=selector,
             follows_service=follows_service,
             is_service_confirmed=is_confirmed,
             workloads=frozenset(workloads),
@@ -274,7 +287,7 @@ class _Selection:
         The label `service` may come from relabelling, and a Service of that name may lead to something else.
         """
         previous = self._previous
-        if previous.selector and previous.workloads and not previous.follows_service:
+        if previous.scope.service and previous.workloads and not previous.follows_service:
             return False  # the servers were found elsewhere before
         if any(pod.name in self._ranked for pod in selected):
             return not any(pod.name in self._scraped for pod in self._pods)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -17,11 +15,13 @@ from trimtab_common.errors import (
     TimedOut,
     Unreachable,
     as_dependency_error,
+    drop_frames,
 )
 from trimtab_common.kubernetes.api_types import SYSTEM, ApiResources, Scale, Service, parse_list, parse_object
 from trimtab_common.kubernetes.client import KubeApi, list_or_empty, resource_path
 from trimtab_common.kubernetes.pods import Pod, list_pods_at
 from trimtab_common.scaler_kinds import KINDS, ScalerKind
+from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import (
     HpaView,
     Known,
@@ -30,6 +30,7 @@ from trimtab_controller.model.snapshot import (
     WorkloadControl,
 )
 from trimtab_controller.observe.kubernetes.creation_failures import FailedCreate, read_failures
+from trimtab_controller.observe.kubernetes.pod_selectors import PodSelector, merge_selectors
 from trimtab_controller.observe.kubernetes.workload_control import read_control
 from trimtab_controller.scaler.parse import (
     parse_autoscaler_list,
@@ -41,11 +42,11 @@ _BUILT_IN_GROUPS = frozenset({"", "apps", "autoscaling"})
 """API groups that the API server serves without webhooks or extension servers, so that their failures are its own."""
 OUTAGE_FAILURES = 2
 """The number of 5xx responses for built-in resources, before any success in the tick, that indicates an outage."""
-_LABEL_EQUALITY = re.compile(r"([\w./-]+)=([\w.-]+)")
 
 T = TypeVar("T")
 Selectors = dict[str, Mapping[str, str]]
 """Pod selectors by the name of their Service."""
+_ReadKey = tuple[str, PodSelector | str]
 
 
 class Autoscalers:
@@ -70,7 +71,7 @@ class TickReader:
     def __init__(self, kube: KubeApi, deadline: Deadline) -> None:
         self._kube = kube
         self._deadline = deadline
-        self._results: dict[tuple[str, str], object] = {}
+        self._results: dict[_ReadKey, object] = {}
         """What was read, or the error, by path and selector."""
         self._down: DependencyError | None = None
         self._down_groups: dict[str, DependencyError] = {}
@@ -80,7 +81,7 @@ class TickReader:
         self._selectors: dict[str, Known[Selectors] | Unknown] = {}
         self.workload_paths: dict[tuple[str, str, str], str] = {}
         """The API path of each workload whose scale was read, by namespace, kind and name."""
-        self.problems: dict[str, None] = {}
+        self._problems: dict[str, None] = {}
         self.policy_warnings: dict[str, str] = {}
         """What is wrong with one policy's objects, by its key."""
 
@@ -90,41 +91,47 @@ class TickReader:
         fetch = partial(list_or_empty, self._kube, path, deadline=self._deadline)
         return self._cached((path, ""), lambda: Autoscalers(parse_autoscaler_list(fetch(), scaler)))
 
-    def pods(self, namespace: str, selector: str = "", *, all_teams: bool = False) -> Known[tuple[Pod, ...]] | Unknown:
-        """List a namespace's unfinished pods, optionally filtered by a label selector."""
+    def pods(
+        self, namespace: str, selector: PodSelector, *, all_teams: bool = False
+    ) -> Known[tuple[Pod, ...]] | Unknown:
+        """List the unfinished pods that a selector matches."""
         path = resource_path("v1", "pods", namespace)
-        query = {"labelSelector": selector} if selector else {}
-        return self._cached(
-            (path, selector), lambda: list_pods_at(self._kube, path, query, self._deadline, all_teams=all_teams)
-        )
+        fetch = partial(list_pods_at, self._kube, path, selector.query(), self._deadline, all_teams=all_teams)
+        return self._cached((path, selector), fetch)
 
-    def prefetch_pods(self, namespace: str, selectors: Iterable[str]) -> None:
-        """List the pods of all selectors that use the same labels in one call, so that `pods` needs no further one.
+    def no_pods(self) -> Known[tuple[Pod, ...]] | Unknown:
+        """Return the pods of a policy that has no selector to list by: none, unless the server is down."""
+        return Known(()) if self._down is None else self.report_unknown(self._down.message)
 
-        A selector such as `app in (a,b)` leaves out other teams' pods, which could make a whole list slower.
-        """
+    def prefetch_pods(self, namespace: str, selectors: Iterable[PodSelector]) -> None:
+        """List the pods of selectors that use the same labels in one call, so that `pods` needs no further one."""
         path = resource_path("v1", "pods", namespace)
-        groups: defaultdict[tuple[str, ...], dict[str, dict[str, str]]] = defaultdict(dict)
-        for selector in selectors:
-            if labels := _parse_equalities(selector):
-                groups[tuple(sorted(labels))][selector] = labels
-        for names, group in groups.items():
-            if len(group) == 1:
+        for merged, parts in merge_selectors(each for each in selectors if (path, each) not in self._results):
+            if len(parts) == 1:
                 continue
-            values = {name: ",".join(sorted({labels[name] for labels in group.values()})) for name in names}
-            union = ",".join(f"{name} in ({values[name]})" for name in names)
-            pods = self._result(
-                (path, union), partial(list_pods_at, self._kube, path, {"labelSelector": union}, self._deadline)
-            )
+            pods = self._result((path, merged), partial(list_pods_at, self._kube, path, merged.query(), self._deadline))
             if not isinstance(pods, DependencyError):  # otherwise one malformed pod would affect all of them
-                for selector, labels in group.items():
-                    self._results[path, selector] = tuple(pod for pod in pods if pod.has_labels(labels))
+                for part in parts:
+                    labels = part.required_labels()
+                    self._results[path, part] = tuple(pod for pod in pods if pod.has_labels(labels))
 
-    def service_selectors(self, namespace: str) -> Known[Selectors] | Unknown:
-        """Return the pod selectors of a namespace's Services by name. A failure is not reported as a problem."""
+    def workload_selector(self, namespace: str, kind: str, name: str) -> str:
+        """Return the label selector of a Deployment or a StatefulSet; empty for another kind, or after a failure."""
+        if kind not in PLURALS:
+            return ""
+        path = f"{resource_path('apps/v1', PLURALS[kind], namespace, name)}/scale"
+        scale = self._result((path, ""), lambda: _parse_scale(self._kube.get(path, deadline=self._deadline)))
+        return "" if isinstance(scale, DependencyError) else scale[1]
+
+    def service_selectors(self, namespace: str, names: Collection[str]) -> Known[Selectors] | Unknown:
+        """Return the pod selectors of Services by name. A failure is not reported as a problem.
+
+        Args:
+            names: all Services that this tick needs from the namespace.
+        """
         if namespace not in self._selectors:
             path = resource_path("v1", "services", namespace)
-            fetch = partial(_list_selectors, self._kube, path, self._deadline)
+            fetch = partial(_list_selectors, self._kube, path, names, self._deadline)
             answer = self._attempt(fetch, _api_group(path)) if self._down is None else self._down
             self._selectors[namespace] = _selectors_reading(answer)
         return self._selectors[namespace]
@@ -167,19 +174,24 @@ class TickReader:
         """Return whether at least one API call has succeeded in this tick."""
         return any(not isinstance(answer, DependencyError) for answer in self._results.values())
 
+    def list_problems(self) -> list[Problem]:
+        """Return the failures so far, and the warnings about single policies."""
+        failures = [Problem(SYSTEM, message, partial=self.any_succeeded()) for message in self._problems]
+        return [*failures, *(Problem(SYSTEM, reason, policy=key) for key, reason in self.policy_warnings.items())]
+
     def report_unknown(self, reason: str) -> Unknown:
         """Record a problem and return an `Unknown` reading with the same reason."""
-        self.problems[reason] = None
+        self._problems[reason] = None
         return Unknown(f"{SYSTEM}: {reason}")
 
-    def _cached(self, key: tuple[str, str], fetch: Callable[[], T], missing: T | None = None) -> Known[T] | Unknown:
+    def _cached(self, key: _ReadKey, fetch: Callable[[], T], missing: T | None = None) -> Known[T] | Unknown:
         """Return the cached result for `key` as a reading."""
         answer = self._result(key, fetch)
         if isinstance(answer, NotFound) and missing is not None:
             return Known(missing)
         return self.report_unknown(answer.message) if isinstance(answer, DependencyError) else Known(answer)
 
-    def _result(self, key: tuple[str, str], fetch: Callable[[], T]) -> T | DependencyError:
+    def _result(self, key: _ReadKey, fetch: Callable[[], T]) -> T | DependencyError:
         """Return the cached result or error for `key`, calling `fetch` on first use unless the server is down."""
         if key not in self._results:
             group = _api_group(key[0])
@@ -195,7 +207,7 @@ class TickReader:
             return fetch()
         except _OUTAGE_ERRORS as error:
             self._record_failure(error, group)
-            return error
+            return drop_frames(error)
         except Exception as error:  # noqa: BLE001 - only the policies that need this object lose data
             return as_dependency_error(SYSTEM, error)
 
@@ -212,16 +224,10 @@ class TickReader:
             self._down_groups[group] = error
 
 
-def _parse_equalities(selector: str) -> dict[str, str]:
-    """Return the labels that a selector requires; none if it has any other kind of term."""
-    terms = selector.split(",")
-    labels = {match[1]: match[2] for match in map(_LABEL_EQUALITY.fullmatch, terms) if match}
-    return labels if len(labels) == len(terms) else {}
-
-
-def _list_selectors(kube: KubeApi, path: str, deadline: Deadline) -> Selectors:
+def _list_selectors(kube: KubeApi, path: str, names: Collection[str], deadline: Deadline) -> Selectors:
     """List the Services at an API path, and return the selector of each that has one, by its name."""
-    listed = kube.get(path, deadline=deadline)
+    query = {"fieldSelector": f"metadata.name={min(names)}"} if len(names) == 1 else None  # it cannot name several
+    listed = kube.get(path, query=query, deadline=deadline)
     services = filter(None, parse_list(listed, "Service", partial(parse_object, Service)))
     return {service.metadata.name: service.spec.selector for service in services if service.spec.selector}
 
@@ -239,6 +245,12 @@ def _api_group(path: str) -> str:
     return path.split("/")[2] if path.startswith("/apis/") else ""
 
 
+def _parse_scale(raw: Mapping[str, Any]) -> tuple[ScaleView | None, str]:
+    """Parse a scale subresource into its replica counts and pod selector."""
+    live = parse_object(Scale, raw)
+    return ScaleView(live.spec.replicas, live.status.replicas, live.metadata.uid), live.status.selector
+
+
 def read_scale(
     calls: TickReader, api: str, kind: str, namespace: str, name: str
 ) -> Known[tuple[ScaleView | None, str]] | Unknown:
@@ -246,11 +258,6 @@ def read_scale(
     nothing: tuple[ScaleView | None, str] = (None, "")
     if kind in KINDS:  # the autoscaler that would name the workload does not exist
         return Known(nothing)
-
-    def parse_scale(raw: Mapping[str, Any]) -> tuple[ScaleView | None, str]:
-        """Parse a scale subresource into its replica counts and pod selector."""
-        live = parse_object(Scale, raw)
-        return ScaleView(live.spec.replicas, live.status.replicas, live.metadata.uid), live.status.selector
 
     def find_plural(raw: Mapping[str, Any]) -> str:
         """Return the plural resource name of the kind if it has a scale subresource, else an empty string."""
@@ -265,4 +272,4 @@ def read_scale(
     if not plural.value:
         return Unknown(f"the API server knows no {kind} with a scale subresource in {api}")
     path = calls.workload_paths[namespace, kind, name] = resource_path(api, plural.value, namespace, name)
-    return calls.read(f"{path}/scale", parse_scale, missing=nothing)
+    return calls.read(f"{path}/scale", _parse_scale, missing=nothing)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from trimtab_common.deadline import Deadline
-from trimtab_common.errors import Denied, DependencyError, Rejected, Throttled, TimedOut, Unreachable
+from trimtab_common.errors import Denied, DependencyError, Rejected, Throttled, TimedOut, Unreachable, drop_frames
 from trimtab_common.signals import Signal
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.observe.prometheus.client import SYSTEM, PrometheusServer
@@ -153,6 +153,7 @@ class QueryRunner:
         try:
             result = self._run_tracking_failures(batch)
         except DependencyError as error:
+            drop_frames(error)
             if isinstance(error, Rejected) and len(batch.signal_queries) > 1 and "HTTP 400" not in error.message:
                 # One policy's series may be the cause, or the response may be too large.
                 middle = len(batch.signal_queries) // 2
@@ -197,10 +198,10 @@ class QueryRunner:
         try:
             result = call()
         except (Denied, Throttled) as error:
-            self.down = error
+            self.down = drop_frames(error)
             raise
         except (Unreachable, TimedOut) as error:
-            self._consecutive_errors.append(error)
+            self._consecutive_errors.append(drop_frames(error))
             if len(self._consecutive_errors) >= (
                 1 if self.state.unresponsive and not self.answered else MAX_CONSECUTIVE_FAILURES
             ):

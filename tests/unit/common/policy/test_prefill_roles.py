@@ -17,8 +17,8 @@ from trimtab_controller.commands.replay.slo_option import with_objectives
 from trimtab_controller.model.snapshot import Known
 from trimtab_controller.observe.diagnosis.role_warnings import describe_unused_prefill_pods, describe_wrong_roles
 from trimtab_controller.observe.kubernetes.cluster_inventory import ClusterInventory
-from trimtab_controller.observe.kubernetes.reader import KubeView
 from trimtab_controller.observe.kubernetes.roster import Evidence, Roster, update_roster
+from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.prometheus.promql import optional_queries_for
 from trimtab_controller.observe.prometheus.response import QueryResult
 

@@ -1,18 +1,18 @@
 """Which pods are a policy's servers, through rollouts and outages, and how many of them are ready."""
 
-from dataclasses import replace
-
 import pytest
 
 from lab.clock import VirtualClock
-from lab.cluster.emulator.selectors import matches_labels
+from lab.cluster.emulator.selectors import matches_fields, matches_labels
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, NotFound, Unreachable
 from trimtab_controller.model.snapshot import Instance, Known, Published, Unknown
 from trimtab_controller.observe.diagnosis.instance_warnings import describe_unscraped_pods, describe_unselected_pods
-from trimtab_controller.observe.kubernetes.membership import Membership, lacks_namespace_pods
-from trimtab_controller.observe.kubernetes.reader import KubeView, read_pods
+from trimtab_controller.observe.kubernetes.discovery import discover_pods
+from trimtab_controller.observe.kubernetes.membership import Membership
+from trimtab_controller.observe.kubernetes.pod_selectors import PodSelector
 from trimtab_controller.observe.kubernetes.roster import collect_evidence, instance_names
+from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.prometheus.promql import ScrapeInfo
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
 
@@ -55,6 +55,7 @@ class Site:
         self.pods = []
         self.deleted = set()
         self.paths = []
+        self.listed = set()
         self.membership = Membership()
 
     def get(self, path, *, query=None, **_):
@@ -71,7 +72,10 @@ class Site:
         if self.pods is None:
             raise Unreachable("Kubernetes", "refused")
         selector = query.get("labelSelector", "")
-        return {"items": [one for one in self.pods if matches_labels(selector, one["metadata"]["labels"])]}
+        labelled = (one for one in self.pods if matches_labels(selector, one["metadata"]["labels"]))
+        items = [one for one in labelled if matches_fields(query["fieldSelector"], one)]
+        self.listed |= {one["metadata"]["name"] for one in items}
+        return {"items": items}
 
     def tick(self, metrics, *pods, ranked=()):
         """Return the names of the servers, as the observer chooses them."""
@@ -79,12 +83,13 @@ class Site:
         policy = self.policy
         view = self.membership.read_views(self, [policy], deadline())[0][policy.key]
         evidence = collect_evidence(policy, metrics, Published(1, 1, None, dict.fromkeys(ranked, 0.5)), AT)
-        if lacks_namespace_pods(policy, view, evidence):
-            view = replace(view, namespace_pods=read_pods(self, ["models"], deadline())["models"])
+        unlisted = self.membership.unlisted([policy], {policy.key: view}, {policy.key: evidence})
+        view = discover_pods(self, unlisted, {policy.key: view}, deadline())[0].get(policy.key, view)
         self.membership.learn_scale_targets([policy], {policy.key: view})
         self.view = view
         self.roster = self.membership.select(policy, view, evidence)
         self.membership.remember(policy.key, self.roster, ())
+        assert "redis-0" not in self.listed, "an unrelated pod was read"
         return sorted(one.name for one in self.roster.pods)
 
     def ready(self):
@@ -286,7 +291,7 @@ def test_the_ready_count_is_unknown_while_pods_cannot_be_listed(make, selector):
 
 
 def test_the_servers_are_unknown_if_only_the_scaled_workloads_pods_can_be_listed(make):
-    view = KubeView(pods=Known(()), selected=True, namespace_pods=Unknown("403"))
+    view = KubeView(pods=Known(()), selected=True, related_pods=Unknown("403"))
     assert Membership().select(make(None, scales="llm").policy, view) is None
 
 
@@ -297,3 +302,40 @@ def test_a_ready_pod_whose_server_is_asleep_is_not_counted_until_it_wakes(make, 
     assert site.ready() == 1
     site.membership.remember(site.policy.key, site.roster, [Instance("llm-a", None, {}, ready=True, uid="llm-a")])
     assert site.ready() == 2
+
+
+def test_without_a_service_one_lookup_finds_a_workload_and_later_ticks_list_it_by_its_selector(make):
+    site = make(None)
+    pods = pod("llm-a"), pod("llm-b"), pod("llm-c")
+    for expected in (["services", "pods", "scale", "pods"], ["services", "pods"]):
+        site.paths.clear()
+        assert site.tick(scraped("llm-a", "llm-b", "llm-c"), *pods) == ["llm-a", "llm-b", "llm-c"]
+        assert [path.rpartition("/")[2] for path in site.paths] == expected
+
+
+@pytest.mark.parametrize(
+    ("service", "scales", "server", "watched"),
+    [
+        pytest.param(SERVICE, "llm", pod("llm-a"), PodSelector("service=svc"), id="Service"),
+        pytest.param(None, "llm", pod("llm-a"), PodSelector("app=llm"), id="scaled workload"),
+        pytest.param(None, None, pod("llm-a"), PodSelector("app=llm"), id="discovered Deployment"),
+        pytest.param(None, None, pod("llm-a", "RayCluster"), PodSelector("app=llm,service=svc"), id="another kind"),
+        pytest.param(
+            None,
+            None,
+            pod("llm-a") | {"metadata": {"name": "llm-a", "labels": {}}},
+            PodSelector(fields="metadata.name=llm-a"),
+            id="no labels",
+        ),
+    ],
+)
+def test_only_the_possible_servers_are_watched(make, service, scales, server, watched):
+    site = make(service, scales=scales)
+    assert site.tick(scraped("llm-a"), server) == ["llm-a"]
+    assert (site.roster.candidate_selectors(), site.ready()) == ({watched}, 1)
+
+
+def test_a_label_that_is_not_a_pod_name_never_reaches_a_field_selector(make):
+    site = make(None)
+    site.tick(scraped("a,status.phase!=x"))
+    assert [path.rpartition("/")[2] for path in site.paths] == ["services"]

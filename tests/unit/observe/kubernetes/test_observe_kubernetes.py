@@ -11,9 +11,11 @@ from lab.clock import VirtualClock
 from lab.cluster.emulator.selectors import matches_labels
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, NotFound, Unreachable
-from trimtab_common.kubernetes.pods import PAGE_SIZE, UNFINISHED_FIELD_SELECTOR
+from trimtab_common.kubernetes.list_watch import PAGE_SIZE
+from trimtab_common.kubernetes.pods import UNFINISHED_FIELD_SELECTOR
 from trimtab_controller.model.snapshot import Known, NotAsked, ResourceTarget, ScaleView, Unknown
-from trimtab_controller.observe.kubernetes.reader import read_kubernetes
+from trimtab_controller.observe.kubernetes.pod_selectors import PodScope
+from trimtab_controller.observe.kubernetes.reader import read_kubernetes, read_pods
 
 SCALING = {"scaleTargetRef": {"kind": "Deployment", "name": "svc"}}
 HPAS = "/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers"
@@ -333,24 +335,29 @@ def test_workloads_share_one_list_of_only_their_pods_unless_that_fails(policy, i
     assert (lists[0], len(lists), problems) == ("app in (a,b),tier in (x,y)", 4 if is_malformed else 2, [])
 
 
-def test_pods_are_listed_with_pagination(policy):
+def test_pods_are_listed_with_pagination():
     class Paged:
         def get(self, _path, *, query, **_):
             first = int(query.get("continue") or 0)
             items = [{"metadata": {"name": f"pod-{first + i}"}, "spec": {"containers": []}} for i in range(PAGE_SIZE)]
             return {"items": items, "metadata": {"continue": str(first + PAGE_SIZE)} if first < 2 * PAGE_SIZE else {}}
 
-    made = policy(endpoint="http://{pod_ip}:80")
-    views, problems = read_kubernetes(Paged(), [made], Deadline.after(5, VirtualClock()))
-    assert len({pod.name for pod in views[made.key].pods.value}) == 3 * PAGE_SIZE
-    assert problems == []
+    pods = read_pods(Paged(), ["models"], {"app": "svc"}, Deadline.after(5, VirtualClock()))
+    assert len({pod.name for pod in pods["models"].value}) == 3 * PAGE_SIZE
 
 
-def test_an_endpoint_with_pod_ip_lists_the_namespace(policy):
-    made = policy(endpoint="http://{pod_ip}:80")
-    kube, views, _ = read(made)
-    assert kube.asked == [(PODS, PAGES)]
-    assert views[made.key].pods == Known(())
+@pytest.mark.parametrize(("policies", "pod_lists"), [(1, 1), (25, 1), (100, 4)])
+def test_policies_without_scaling_share_their_calls_and_list_only_their_services_pods(policy, policies, pod_lists):
+    names = [f"svc-{number}" for number in range(policies)]
+    made = [policy(name, selector={"service": name}, endpoint="http://{pod_ip}:80") for name in names]
+    services = [{"metadata": {"name": name}, "spec": {"selector": {"app": name}}} for name in [*names, "unrelated"]]
+    kube = stub_kube({"/api/v1/namespaces/models/services": {"items": services}})
+    scopes = {each.key: PodScope() for each in made}
+    read_kubernetes(kube, made, Deadline.after(5, VirtualClock()), scopes=scopes)
+    selectors = [query["labelSelector"] for path, query in kube.asked if path == PODS]
+    assert (len(selectors), len(kube.asked)) == (pod_lists, pod_lists + 1)
+    listed = {name for name in [*names, "unrelated"] for each in selectors if matches_labels(each, {"app": name})}
+    assert listed == set(names)
 
 
 def test_absent_target_is_known_absent_and_its_pods_are_unknown(policy):

@@ -13,8 +13,8 @@ from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import Absent, Fresh, Invalid, Stale
 from trimtab_controller.model.snapshot import Instance, Known, NotAsked, Unknown
 from trimtab_controller.observe.diagnosis.instance_warnings import warn_multiple_addresses, warn_wrong_units
-from trimtab_controller.observe.kubernetes.reader import KubeView
 from trimtab_controller.observe.kubernetes.roster import Roster, collect_evidence, update_roster
+from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.observer import build_instances, is_instance_list_complete
 from trimtab_controller.observe.prometheus.promql import (
     ScrapeInfo,
