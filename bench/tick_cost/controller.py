@@ -17,7 +17,7 @@ from trimtab_common.settings import Settings, Url
 from trimtab_controller import app
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.sample import Fresh
-from trimtab_controller.model.snapshot import known
+from trimtab_controller.model.snapshot import NotAsked, known
 from trimtab_controller.model.tick import PolicyTick
 
 TIMEOUT_SECONDS = 60.0
@@ -75,7 +75,8 @@ def is_complete(tick: PolicyTick | None, at: float) -> bool:
     samples = [sample for instance in tick.service.instances for sample in instance.signals.values()]
     is_fresh = bool(samples) and all(isinstance(sample, Fresh) for sample in samples)
     is_published = any(outcome.actuator == "publish" and outcome.result is Result.DONE for outcome in tick.outcomes)
-    return is_fresh and is_published and known(tick.service.hpa) is not None
+    has_hpa = isinstance(tick.service.hpa, NotAsked) or known(tick.service.hpa) is not None
+    return is_fresh and is_published and has_hpa
 
 
 if __name__ == "__main__":

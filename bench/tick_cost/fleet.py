@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -14,6 +14,7 @@ from lab.cluster.emulator.store import Store
 
 PODS_PER_SERVICE = 4
 SCRAPE_SECONDS = 15
+UNRELATED_POD_BYTES = 30_000
 
 GAUGES = {
     ("up", ""): 1,
@@ -46,10 +47,16 @@ COUNTER_RATES = {
 
 @dataclass(frozen=True)
 class Service:
-    """One Deployment, with its policy."""
+    """One Deployment, with its policy.
+
+    Args:
+        service_label: the label by which its Service selects the pods; None if it has no Service.
+    """
 
     namespace: str
     name: str
+    is_scaled: bool = True
+    service_label: str | None = "app"
 
     @property
     def pods(self) -> list[str]:
@@ -61,8 +68,18 @@ def make_fleet(size: int, per_namespace: int) -> list[Service]:
     return [Service(f"fleet-{size}-{index // per_namespace}", f"llm-{index}") for index in range(size)]
 
 
+def make_mixed_fleet(namespace: str) -> list[Service]:
+    """Return one service for each way in which the controller finds a policy's pods."""
+    return [
+        Service(namespace, "scaled"),
+        Service(namespace, "not-scaled", is_scaled=False),
+        Service(namespace, "other-selector", service_label="serves"),
+        Service(namespace, "no-service", is_scaled=False, service_label=None),
+    ]
+
+
 def write_policies(folder: Path, services: Sequence[Service]) -> None:
-    """Write a file for each service, with a policy that enforces routing, a concurrency limit and scaling."""
+    """Write a file for each service, with a policy that enforces routing, a concurrency limit and any scaling."""
     folder.mkdir(parents=True)
     for service in services:
         spec = {
@@ -77,6 +94,8 @@ def write_policies(folder: Path, services: Sequence[Service]) -> None:
             "concurrency": {"queue": f"{service.namespace}-{service.name}", "perInstance": 32},
             "scaling": {"scaleTargetRef": {"name": service.name}, "minReplicas": PODS_PER_SERVICE, "maxReplicas": 16},
         }
+        if not service.is_scaled:
+            del spec["scaling"]
         metadata = {"namespace": service.namespace, "name": service.name}
         policy = {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec}
         (folder / f"{service.name}.yaml").write_text(json.dumps(policy))
@@ -95,20 +114,43 @@ def create_workloads(store: Store, services: Sequence[Service]) -> None:
             "status": {"replicas": PODS_PER_SERVICE},
         }
         store.create("deployments", service.namespace, deployment, "kubectl")
-        cluster_service = {"metadata": {"name": service.name}, "spec": {"selector": labels, "ports": [{"port": 8000}]}}
-        store.create("services", service.namespace, cluster_service, "kubectl")
+        if service.service_label:
+            spec = {"selector": {service.service_label: service.name}, "ports": [{"port": 8000}]}
+            store.create("services", service.namespace, {"metadata": {"name": service.name}, "spec": spec}, "kubectl")
         for name in service.pods:
             ready = {"type": "Ready", "status": "True", "lastTransitionTime": now()}
             status = {"phase": "Running", "podIP": next(addresses), "conditions": [ready]}
-            pod = {"metadata": {"name": name, "labels": labels}, "spec": pod_spec, "status": status}
+            pod = {
+                "metadata": {"name": name, "labels": {**labels, "serves": service.name}},
+                "spec": pod_spec,
+                "status": status,
+            }
             store.create("pods", service.namespace, pod, "kubelet")
 
 
-def write_series(folder: Path, services: Sequence[Service], since: int, until: int) -> None:
-    """Store the services' scrapes between two Unix times, for a Prometheus that will start in `folder`."""
+def create_unrelated_pods(store: Store, namespace: str, pods: int) -> None:
+    """Create large pods that no policy selects."""
+    variables = [{"name": f"SETTING_{index}", "value": "x" * (UNRELATED_POD_BYTES // 10)} for index in range(10)]
+    spec = {"containers": [{"name": "model", "image": "web", "env": variables}]}
+    for index in range(pods):
+        metadata = {"name": f"web-{index}", "labels": {"app": "web"}}
+        store.create("pods", namespace, {"metadata": metadata, "spec": spec, "status": {"phase": "Running"}}, "kubelet")
+
+
+def write_series(
+    folder: Path, services: Sequence[Service], since: int, until: int, unrelated_pods: Mapping[str, int]
+) -> None:
+    """Store the scrapes between two Unix times, for a Prometheus that will start in `folder`.
+
+    Args:
+        unrelated_pods: the number of further pods by namespace. They have only the series that Kubernetes exports.
+    """
     folder.mkdir(parents=True)
+    scrapes = range(since, until, SCRAPE_SECONDS)
     with (folder / "series.txt").open("w") as text:
-        text.writelines(_format_series(services, range(since, until, SCRAPE_SECONDS)))
+        text.writelines(_format_series(services, scrapes))
+        for namespace, pods in unrelated_pods.items():
+            text.writelines(_format_unrelated_series(namespace, pods, scrapes))
         text.write("# EOF\n")
     command = ["promtool", "tsdb", "create-blocks-from", "openmetrics", "series.txt", "data"]
     subprocess.run(command, cwd=folder, check=True, capture_output=True)
@@ -122,3 +164,13 @@ def _format_series(services: Sequence[Service], scrapes: range) -> Iterator[str]
                 yield from (f"{name}{{{target}{labels}}} {value} {at}\n" for at in scrapes)
             for (name, labels), rate in COUNTER_RATES.items():
                 yield from (f"{name}{{{target}{labels}}} {rate * (at - scrapes.start)} {at}\n" for at in scrapes)
+
+
+def _format_unrelated_series(namespace: str, pods: int, scrapes: range) -> Iterator[str]:
+    gauges = {key: value for key, value in GAUGES.items() if key[0].startswith(("container_", "kube_"))}
+    for index in range(pods):
+        target = f'namespace="{namespace}",pod="web-{index}"'
+        for (name, labels), value in gauges.items():
+            yield from (f"{name}{{{target}{labels}}} {value} {at}\n" for at in scrapes)
+        cpu = f'container_cpu_usage_seconds_total{{{target},container="model"}}'
+        yield from (f"{cpu} {at - scrapes.start} {at}\n" for at in scrapes)

@@ -19,7 +19,7 @@ from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.observe.diagnosis.missing_metrics import suggest_selector_fix
 from trimtab_controller.observe.history import range_queries
-from trimtab_controller.observe.kubernetes.reader import KubeView
+from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.observer import build_instances
 from trimtab_controller.observe.prometheus.client import PrometheusServer
