@@ -23,10 +23,9 @@ from trimtab_common.errors import (
     Unreachable,
 )
 from trimtab_common.kubernetes.client import FieldConflict, KubeApi, resource_path
-from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings
 from trimtab_controller.model.snapshot import Known
-from trimtab_controller.observe.kubernetes.reader import read_kubernetes
+from trimtab_controller.observe.kubernetes.reader import read_pods
 
 pytestmark = pytest.mark.integration
 
@@ -206,14 +205,9 @@ def test_a_body_over_the_limit_is_not_read_to_its_end(kube, api, monkeypatch):
 def test_namespace_with_too_many_pods_does_not_affect_the_others(kube, api, monkeypatch):
     monkeypatch.setattr("trimtab_common.kubernetes.client.BODY_LIMIT_BYTES", 1 << 10)
     api.handler = lambda request: Answer(200, {"items": [], "more": " " * (2000 if "/large/" in request.path else 1)})
-    spec = {"instances": {"selector": {"app": "a"}, "endpoint": "http://{pod_ip}"}, "signals": {"preset": "fastapi"}}
-    policies = [
-        LoadPolicy(apiVersion="trimtab/v1", kind="LoadPolicy", metadata={"name": "a", "namespace": name}, spec=spec)
-        for name in ("large", "small")
-    ]
-    views, (problem,) = read_kubernetes(kube, policies, soon())
-    assert views["small/a"].pods == Known(())
-    assert "namespaces/large/pods: the answer is larger than" in problem
+    pods = read_pods(kube, ["large", "small"], {"app": "a"}, soon())
+    assert pods["small"] == Known(())
+    assert "namespaces/large/pods: the answer is larger than" in pods["large"].reason
 
 
 def test_refused_connection_raises_unreachable_with_one_line(kube, api):
