@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from importlib.resources import files
 from typing import Any, NamedTuple
 
@@ -24,16 +24,23 @@ DELAY_SCORES_PER_SECOND = 1000 * 0x1000
 """A delayed job's score is its due time in milliseconds, followed by a counter of 12 bits."""
 MAX_EVENTS = 5000
 """The most events that are counted in one tick. More covers faster queues, but blocks their Redis for longer."""
+MAX_REMEMBERED_JOBS = 2000
+"""The jobs of a queue whose retries are remembered. Fewer save memory, but miss retries of jobs that also postpone."""
 COMMANDS_PER_QUEUE = 6
 SCRIPT = files(__package__).joinpath("bullmq_attempts.lua").read_text(encoding="utf-8")
 
 
 class _Cursor(NamedTuple):
-    """How far a queue's events have been counted."""
+    """How far a queue's events have been counted.
+
+    Args:
+        retries: by job id, the retries of the jobs that last went back to the queue, oldest first.
+    """
 
     output: Output
     event_id: str
     attempts: Attempts
+    retries: dict[str, int]
 
 
 class BullMqReader(ExternalQueueReader[Output]):
@@ -81,16 +88,32 @@ class BullMqReader(ExternalQueueReader[Output]):
         """Add a queue's new events to its totals. They start again if some events were left out."""
         cursor = self._cursors.get(key)
         if cursor is None or cursor.output != output:
-            cursor = _Cursor(output, "", Attempts(at))
+            cursor = _Cursor(output, "", Attempts(at), {})
+        queue = queue_name(output)
         with redis_errors():
-            reply = client.eval(SCRIPT, 1, f"{queue_name(output)}:events", cursor.event_id, MAX_EVENTS)
-        event_id, succeeded, failed, is_complete = reply
+            reply = client.eval(SCRIPT, 1, f"{queue}:events", cursor.event_id, MAX_EVENTS, f"{queue}:")
+        event_id, succeeded, failed, is_complete, returned_jobs = reply
         before = cursor.attempts
         attempts = Attempts(at)
+        retries: dict[str, int] = {}
         if is_complete:
+            new_retries, retries = _count_retries(returned_jobs, cursor.retries)
+            failed += new_retries
             attempts = Attempts(before.since, before.succeeded + succeeded, before.failed + failed)
-        self._cursors[key] = _Cursor(output, event_id, attempts)
+        self._cursors[key] = _Cursor(output, event_id, attempts, retries)
         return attempts
+
+
+def _count_retries(returned_jobs: Sequence[Any], before: Mapping[str, int]) -> tuple[int, dict[str, int]]:
+    """Return how many of the jobs' returns to the queue followed a failure, and the retries to remember."""
+    remembered = dict(before)
+    new_retries = 0
+    for job_id, returns, earlier_returns, retries in returned_jobs:
+        # Any return that was not seen may have been a retry, so only the retries beyond those are certainly new.
+        earlier_retries = remembered.pop(job_id, earlier_returns)
+        new_retries += min(max(retries - earlier_retries, 0), returns)
+        remembered[job_id] = retries
+    return new_retries, dict(list(remembered.items())[-MAX_REMEMBERED_JOBS:])
 
 
 def _add_reads(pipeline: Any, queue: str, at: float) -> None:

@@ -2,9 +2,11 @@
 
 import asyncio
 from contextlib import closing
+from importlib.resources import files
 
 import pytest
-from bullmq import Queue, Worker
+from bullmq import FlowProducer, Queue, Worker
+from redis import Redis
 from support.eventually import PATIENCE_SECONDS
 
 from trimtab._clock import SYSTEM_CLOCK
@@ -14,6 +16,8 @@ from trimtab_controller.model.snapshot import QueueView, Unknown, known
 from trimtab_controller.observe.bullmq import BullMqReader
 
 pytestmark = pytest.mark.integration
+
+TOKEN = "worker-1"
 
 
 @pytest.fixture
@@ -87,6 +91,79 @@ def test_every_failed_attempt_counts_also_if_it_is_retried_or_removed(read, url,
         assert read().attempts == totals
 
     asyncio.run(scenario())
+
+
+async def end_attempt(job, how, redis):
+    """End an active job's attempt as a worker does."""
+    if how == "fail":
+        await job.moveToFailed(RuntimeError("503"), TOKEN)
+    elif how == "postpone":
+        await job.moveToDelayed(0, TOKEN)
+    elif how == "limit":  # the Python port ships the script behind RateLimitError, but does not call it
+        script = files("bullmq").joinpath("commands/moveJobFromActiveToWait-9.lua").read_text(encoding="utf-8")
+        names = ("active", "wait", "stalled", "paused", "meta", "limiter", "prioritized", "marker", "events")
+        redis.eval(script, len(names), *(f"bull:q:{name}" for name in names), job.id, TOKEN, f"bull:q:{job.id}")
+    else:
+        await job.moveToCompleted("done", TOKEN)
+
+
+@pytest.mark.parametrize("is_read_each_time", [True, False], ids=["a tick for each attempt", "one tick"])
+@pytest.mark.parametrize(
+    ("unseen", "seen", "options"),
+    [
+        pytest.param("", "postpone postpone", {}, id="postponed"),
+        pytest.param("", "postpone postpone", {"removeOnComplete": True}, id="postponed and removed"),
+        pytest.param("", "limit limit", {}, id="rate-limited"),
+        pytest.param("", "fail postpone limit postpone", {}, id="postponed after a failure"),
+        pytest.param("", "postpone fail limit fail", {}, id="retried after it was postponed"),
+        pytest.param("", "fail postpone fail", {"backoff": {"type": "fixed", "delay": 1}}, id="with a backoff"),
+        pytest.param("fail", "postpone postpone", {}, id="failed before the controller started"),
+        pytest.param("fail", "fail", {}, id="failed before and after the controller started"),
+    ],
+)
+def test_only_a_return_after_a_failure_counts_as_failed(read, url, unseen, seen, options, is_read_each_time):
+    async def scenario(redis):
+        queue = Queue("q", {"connection": url})
+        worker = Worker("q", None, {"connection": url, "autorun": False})
+
+        async def attempt(how):
+            job = None
+            async with asyncio.timeout(PATIENCE_SECONDS):
+                while job is None:
+                    job = await worker.moveToActive(TOKEN)
+            await end_attempt(job, how, redis)
+
+        await queue.add("job", {}, {"attempts": 5, **options})
+        for how in unseen.split():
+            await attempt(how)
+        read()
+        for how in (*seen.split(), "complete"):
+            await attempt(how)
+            if is_read_each_time:
+                read()
+        await worker.close(force=True)
+        await queue.close()
+
+    with Redis.from_url(url) as redis:
+        asyncio.run(scenario(redis))
+    totals = read().attempts
+    assert (totals.succeeded, totals.failed) == (1, seen.count("fail"))
+
+
+def test_a_parent_that_is_delayed_after_its_children_has_not_failed(read, url):
+    async def scenario():
+        flows = FlowProducer({}, {"connection": url})
+        worker = Worker("q", None, {"connection": url, "autorun": False})
+        child = {"name": "child", "queueName": "q", "data": {}}
+        await flows.add({**child, "name": "parent", "opts": {"delay": 3_600_000}, "children": [child]})
+        await end_attempt(await worker.moveToActive(TOKEN), "complete", None)
+        await worker.close(force=True)
+        await flows.close()
+
+    read()
+    asyncio.run(scenario())
+    totals = read().attempts
+    assert (totals.succeeded, totals.failed) == (1, 0)
 
 
 def test_a_redis_that_is_down_makes_only_its_own_queue_unknown(read, url, refusing_address):

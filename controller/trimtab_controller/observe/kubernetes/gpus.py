@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -20,6 +21,8 @@ _DEFAULT_DEPLOYMENT_STEP = "25%"
 _DRA_QUOTA_SUFFIX = ".deviceclass.resource.k8s.io/devices"
 _DRA_SHORTAGE = "cannot allocate all claims"
 """What the scheduler says of a node without a free device for a pod's ResourceClaim."""
+_INSUFFICIENT_RESOURCE = re.compile(r"Insufficient ([\w./-]*\w)")
+"""Finds the resources that the scheduler lacks. A name may contain dots, but the last dot ends the sentence."""
 
 Raw = Mapping[str, Any]
 
@@ -83,7 +86,8 @@ def _quota_key(limits: Raw, resource: str) -> str:
 
 def _lacks_gpus(pod: Pod, resource: str) -> bool:
     """Return whether a pod is unschedulable for a reason that another pod's GPUs could remove."""
-    return not pod.terminating and any(why in pod.unschedulable for why in (f"Insufficient {resource}", _DRA_SHORTAGE))
+    is_short = resource in _INSUFFICIENT_RESOURCE.findall(pod.unschedulable) or _DRA_SHORTAGE in pod.unschedulable
+    return is_short and not pod.terminating
 
 
 def _replicas(kind: str, pods: Sequence[Pod]) -> list[list[Pod]]:

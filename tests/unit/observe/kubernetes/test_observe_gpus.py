@@ -269,6 +269,9 @@ def test_a_quota_for_another_device_class_is_named(member):
     ("message", "expected"),
     [
         pytest.param(f"2 Insufficient {GPU}.", (1, 60.0), id="no GPU"),
+        pytest.param(f"1 Insufficient {GPU}.shared, 1 Insufficient {GPU}, 1 x.", (1, 60.0), id="among others"),
+        pytest.param(f"2 Insufficient {GPU}.shared.", (0, None), id="shared GPUs"),
+        pytest.param(f"2 Insufficient {GPU}mem.", (0, None), id="GPU memory"),
         pytest.param("2 cannot allocate all claims.", (1, 60.0), id="no DRA device"),
         pytest.param("pod has unbound immediate PersistentVolumeClaims.", (0, None), id="another cause"),
     ],
