@@ -4,7 +4,8 @@
 |---|---|---|
 | 1 | up to 0.9 | the form of the capacity, and the scale of the instances' speeds |
 | 2 | 0.10 and 0.11 | the unit of the load, for presets whose readings have since been corrected |
-| 3 | from 0.12 | |
+| 3 | 0.12 | the unit of the load, for TEI |
+| 4 | after 0.12 | |
 
 `migrate_document` changes the layout, and `migrate_state` the values, which needs the policy and the service.
 """
@@ -15,7 +16,7 @@ import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from math import fsum, isfinite
+from math import fsum, isclose, isfinite
 from typing import Any
 
 from pydantic_core import from_json
@@ -27,13 +28,16 @@ from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState
 from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import STATE_VERSION, PolicyState, read_only
 
-CORRECTED_PRESETS = frozenset({"bentoml", "kserve", "opentelemetry", "opentelemetry-legacy", "ray-serve", "torchserve"})
-"""The presets whose rate or error ratio differs from that of version 2. Envoy's rate differs only during failures,
-which say nothing about the unit of a stored capacity.
+CORRECTED_PRESETS = {
+    2: {"bentoml", "kserve", "opentelemetry", "opentelemetry-legacy", "ray-serve", "tei", "torchserve"},
+    3: {"tei"},
+}
+"""By version, the presets whose rate or error ratio differs from today's. The rates of Envoy and Knative differ only
+during failures, which say nothing about the unit of a stored capacity.
 """
 
 FormerRateReader = Callable[[], Mapping[str, float] | None]
-"""Returns each instance's request rate as version 2 counted it, or None if that is today's rate."""
+"""Returns each instance's request rate as the stored version counted it, or None if that is today's rate."""
 
 
 def migrate_document(text: str) -> str:
@@ -53,12 +57,12 @@ def migrate_document(text: str) -> str:
 def migrate_state(
     policy: LoadPolicy, service: ServiceSnapshot, state: PolicyState, read_former_rates: FormerRateReader
 ) -> PolicyState:
-    """Return a state in today's version. One of version 2 may stay as it is until the service has requests."""
+    """Return a state in today's version. An older one may stay as it is until the service has requests."""
     if state.version == 1:
         state = replace(_forget_speeds(policy, state), version=2)
-    if state.version != 2:
+    if state.version not in CORRECTED_PRESETS:
         return state
-    if state.replicas.arrivals is None or policy.spec.signals.preset not in CORRECTED_PRESETS:
+    if state.replicas.arrivals is None or policy.spec.signals.preset not in CORRECTED_PRESETS[state.version]:
         return replace(state, version=STATE_VERSION)
     factor = _measure_rate_factor(service, read_former_rates)
     if factor is None:
@@ -165,7 +169,7 @@ def _convert_load(load: LoadState, factor: float, errors: float) -> LoadState:
 
 def _convert_capacity(capacity: CapacityState, factor: float) -> CapacityState:
     """Multiply the throughputs and the requests in flight by a factor. A request takes as long as before."""
-    if factor == 1.0:
+    if isclose(factor, 1.0):
         return capacity
     return replace(
         capacity.scaled(factor),

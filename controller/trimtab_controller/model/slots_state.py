@@ -66,6 +66,7 @@ class ReplicaSpeed:
         peak_rps: the highest throughput of one replica.
         contended_at: when requests last slowed each other beyond the SLO, although each had a slot.
         changed_at: when the duration last changed clearly. Earlier requests no longer count towards it.
+        cpu_cores: the CPU of the replicas that set these records; None if it is unknown.
     """
 
     request_seconds: float = 0.0
@@ -74,6 +75,7 @@ class ReplicaSpeed:
     contended_at: float | None = None
     revision: str | None = None
     changed_at: float | None = None
+    cpu_cores: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

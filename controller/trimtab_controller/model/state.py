@@ -16,7 +16,7 @@ from trimtab_controller.model.replicas_state import ReplicasState
 K = TypeVar("K")
 V = TypeVar("V")
 
-STATE_VERSION = 3
+STATE_VERSION = 4
 """Rises when stored values change their meaning."""
 
 

@@ -467,6 +467,7 @@ def _build_instance(
         pod=pod.name,
         optional_signals=optional,
         revision=pod.revision,
+        cpu_cores=pod.cpu_cores,
         restarts=pod.restarts,
         deletion_cost=pod.deletion_cost,
     )

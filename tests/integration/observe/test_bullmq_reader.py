@@ -152,7 +152,7 @@ def test_only_a_return_after_a_failure_counts_as_failed(read, url, unseen, seen,
 
 def test_a_parent_that_is_delayed_after_its_children_has_not_failed(read, url):
     async def scenario():
-        flows = FlowProducer({}, {"connection": url})
+        flows = FlowProducer(url)
         worker = Worker("q", None, {"connection": url, "autorun": False})
         child = {"name": "child", "queueName": "q", "data": {}}
         await flows.add({**child, "name": "parent", "opts": {"delay": 3_600_000}, "children": [child]})
@@ -161,7 +161,7 @@ def test_a_parent_that_is_delayed_after_its_children_has_not_failed(read, url):
         await flows.close()
 
     read()
-    asyncio.run(scenario())
+    asyncio.run(asyncio.wait_for(scenario(), PATIENCE_SECONDS))
     totals = read().attempts
     assert (totals.succeeded, totals.failed) == (1, 0)
 

@@ -106,7 +106,7 @@ def observe(url, policy, service, redis_client):
 @pytest.fixture
 def former_rps(url, policy, service):
     def former_rps(preset):
-        """Return the service's rate as release 0.11 read it; None if that needs no query of its own."""
+        """Return the service's rate before its correction; None if that needs no query of its own."""
         rules = policy(selector={"service": service}, signals={"preset": preset})
         deadline = Deadline.after(PATIENCE_SECONDS)
         with closing(
@@ -186,6 +186,63 @@ def test_ray_counts_each_failure_once(store, observe, service, selector, excepti
     store(ray_proxy(4.0, failed), pod="head", instance="10.0.0.2:80")
     snapshot, _ = observe("ray-serve", selector={"service": service, **selector}, key="replica")
     assert [instance.fresh_value(Signal.ERRORS) for instance in snapshot.instances] == pytest.approx(expected)
+
+
+def read_all(snapshot, *signals):
+    return tuple(read(snapshot, signal) for signal in signals)
+
+
+def gauge(name, value):
+    return [(name, {}, lambda _: value)]
+
+
+@pytest.mark.parametrize(
+    ("is_stored", "expected"), [(True, (4.0, 0.25, 6.0)), (False, (3.0, 0.0, 0.4))], ids=["stored", "dropped"]
+)
+def test_knative_includes_its_queue_but_not_the_applications_histogram(store, observe, is_stored, expected):
+    store(histogram("kn_serving_invocation_duration_seconds", {0.4: 3.0}, http_response_status_code="200") + UP)
+    store(histogram(OTEL, {0.4: 3.0}, http_route="/predict"), instance="10.0.0.1:81")
+    store(histogram(OTEL, {0.4: 3.0}, url_scheme="http"), container="user-container")
+    if is_stored:
+        store(histogram(OTEL, {8.0: 3.0}, http_response_status_code="200"), container="queue-proxy")
+        store(histogram(OTEL, {0.0: 1.0}, http_response_status_code="503"), container="queue-proxy")
+    assert read_all(observe("knative")[0], Signal.RATE, Signal.ERRORS, Signal.LATENCY) == pytest.approx(expected)
+
+
+def test_knative_includes_its_queue_under_the_old_names(store, observe):
+    for prefix, status, milliseconds, rps in (("_app", "2xx", 400, 3), ("", "2xx", 8000, 3), ("", "5xx", 0, 1)):
+        store(histogram(f"revision{prefix}_request_latencies", {milliseconds: rps}, response_code_class=status))
+        store(counter(f"revision{prefix}_request_count", rps, response_code_class=status))
+    snapshot, _ = observe("knative-legacy")
+    assert read_all(snapshot, Signal.RATE, Signal.ERRORS, Signal.LATENCY) == pytest.approx((4.0, 0.25, 6.0))
+
+
+@pytest.mark.parametrize(
+    ("since", "wait_seconds"), [(TIMES[0], 5.0), (NOW, 0.0)], ids=["a standing queue", "one sample"]
+)
+def test_lmdeploy_includes_the_queue_before_its_engine(store, observe, since, wait_seconds):
+    store(histogram("lmdeploy:e2e_request_latency_seconds", {1.0: 4.0}) + UP)
+    store(histogram("lmdeploy:time_to_first_token_seconds", {0.1: 4.0}))
+    store(gauge("lmdeploy:num_requests_running", 4) + gauge("lmdeploy:num_requests_waiting", 1))
+    store([("lmdeploy:num_api_requests_waiting", {}, lambda at: 20 * (at >= since))])
+    snapshot, _ = observe("lmdeploy", slo={"ttft": "2s"})
+    expected = (21.0, 0.0975 + wait_seconds, 1.0 + wait_seconds, 4.0 * (1.0 + wait_seconds))
+    assert read_all(snapshot, Signal.QUEUE, Signal.TTFT, Signal.LATENCY, Signal.IN_FLIGHT) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("counted_rps", "successes", "queue"),
+    [
+        (9.0, counter("te_predict_success", 4.0), 64.0),
+        (5.0, counter("te_request_success", 4.0) + counter("te_embed_success", 128.0), 2.0),
+    ],
+    ids=["single predictions", "embeddings of 32 texts"],
+)
+def test_tei_counts_each_request_once(store, observe, former_rps, counted_rps, successes, queue):
+    store(histogram("te_request_duration", {0.2: 4.0}) + counter("te_request_count", counted_rps) + successes + UP)
+    store(counter("te_request_failure", 1.0, err="overloaded") + gauge("te_queue_size", 64))
+    assert read_all(observe("tei")[0], Signal.RATE, Signal.ERRORS, Signal.QUEUE) == pytest.approx((5.0, 0.2, queue))
+    assert former_rps("tei") == pytest.approx(counted_rps)
 
 
 def test_kserve_has_no_error_ratio_if_only_its_predictions_are_stored(store, observe):

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from support.decide.decide_world import KEY, instance, policy, remember, snapshot
-from support.decide.fleet_world import Fleet
+from support.decide.fleet_world import TICK, Fleet
 
 from trimtab_common.signals import Signal
 from trimtab_controller.clients.state_codec import decode_state, encode_state
@@ -103,7 +103,77 @@ def test_errors_at_the_upgrade_do_not_become_the_usual_ones_of_another_preset():
 
 
 def test_the_readings_of_the_previous_release_are_not_converted_again():
-    assert stored_without_version(KEY, remember(at=985.0), has_corrected_readings=True).version == STATE_VERSION
+    fleet = UpgradedFleet("bentoml", 1.0, 0.0)
+    fleet.run(LOAD_RPS, 120)
+    fleet.memory = stored_without_version(fleet.rules.key, fleet.memory, has_corrected_readings=True)
+    fleet.tick(LOAD_RPS)
+    assert (fleet.memory.version, fleet.former_queries) == (STATE_VERSION, 0)
+
+
+class MisreadFleet(Fleet):
+    """A fleet whose signals release 0.12 multiplies by `factors`, until `upgrade` is called."""
+
+    def __init__(self, preset, factors, **spec):
+        super().__init__(CAPACITY_RPS, 10, signals={"preset": preset}, **spec)
+        self.factors = factors
+        self.is_upgraded = False
+
+    def upgrade(self):
+        self.memory = stored_without_version(self.rules.key, self.memory, has_corrected_readings=True)
+        self.is_upgraded = True
+
+    def decide(self, service):
+        factor = self.factors.get(Signal.RATE, 1.0)
+        former_rates = {each.name: factor * each.fresh_value(Signal.RATE) for each in service.instances}
+        self.memory = migrate_state(self.rules, service, self.memory, lambda: former_rates)
+        return super().decide(service)
+
+    def _instances(self, ready):
+        for index, each in enumerate(super()._instances(ready)):
+            signals = dict(each.signals)
+            if Signal.QUEUE in self.factors:
+                signals[Signal.QUEUE] = Fresh(float(index == self.at // TICK % (2 * ready)), 0.0)
+            if not self.is_upgraded:
+                signals |= {name: Fresh(factor * signals[name].value, 0.0) for name, factor in self.factors.items()}
+            yield replace(each, signals=signals, revision="a", cpu_cores=4.0 if self.is_upgraded else None)
+
+
+@pytest.mark.slow(except_for=["TEI's predictions-learned"])
+@pytest.mark.parametrize("spec", [{}, {"concurrency": {"perInstance": 1}}], ids=["learned", "slots"])
+@pytest.mark.parametrize(
+    ("preset", "factors"),
+    [
+        pytest.param("tei", {Signal.RATE: 2.0}, id="TEI's predictions"),
+        pytest.param("tei", {Signal.QUEUE: 32.0}, id="TEI's queue"),
+        pytest.param("lmdeploy", {Signal.QUEUE: 0.0}, id="LMDeploy's queue"),
+        pytest.param(
+            "knative", dict.fromkeys((Signal.LATENCY, Signal.LATENCY_QUANTILE, Signal.IN_FLIGHT), 0.9), id="Knative"
+        ),
+        pytest.param("fastapi", {Signal.RATE: 1.05}, id="probes behind Istio"),
+        pytest.param("fastapi", {}, id="the pods' CPU"),
+    ],
+)
+def test_the_replicas_stay_within_one_of_a_fleet_that_stays_on_release_0_12(preset, factors, spec):
+    fleet = MisreadFleet(preset, factors, **spec)
+    fleet.run(LOAD_RPS, 750)
+    control = MisreadFleet(preset, factors, **spec)
+    control.run(LOAD_RPS, 750)
+    fleet.upgrade()
+    replicas = minimums(fleet.run(LOAD_RPS, 600))
+    expected = minimums(control.run(LOAD_RPS, 600))
+    assert replicas == pytest.approx(expected, abs=1 if factors else 0), (replicas, expected)
+
+
+def test_the_capacity_of_unchanged_pods_survives_the_first_reading_of_their_cpu():
+    fleet = MisreadFleet("fastapi", {})
+    fleet.run(LOAD_RPS, 300)
+    fleet.run(LOAD_RPS / 10, 120)
+    before = fleet.memory.replicas.capacity
+    fleet.upgrade()
+    fleet.tick(LOAD_RPS / 10)
+    after = fleet.memory.replicas.capacity
+    assert (after.revision, after.cpu_cores) == ("a", 4.0)
+    assert (after.capacity, after.highest_served) == (before.capacity, before.highest_served)
 
 
 @pytest.mark.parametrize(

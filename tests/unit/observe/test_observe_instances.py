@@ -105,3 +105,25 @@ def test_instance_has_the_revision_of_its_pods_template(policy, labels, revision
     metrics = PolicyMetrics(values={ScrapeInfo.TARGET: {"p1": 1.0}})
     (instance,) = build_instances(policy(), (), metrics, KubeView(pods=Known((parse_pod(document),))), AT)
     assert instance.revision == revision
+
+
+def cpu(**cores):
+    return {"name": "model", "resources": {kind: {"cpu": value} for kind, value in cores.items()}}
+
+
+@pytest.mark.parametrize(
+    ("spec", "statuses", "cores"),
+    [
+        pytest.param({"containers": [cpu()]}, [], None, id="none"),
+        pytest.param({"containers": [cpu(requests="500m")]}, [], 0.5, id="a request"),
+        pytest.param({"containers": [cpu(requests="1", limits="4")]}, [cpu()], 4.0, id="a limit"),
+        pytest.param({"containers": [cpu(limits="8")]}, [cpu(limits="4")], 4.0, id="a pending resize"),
+        pytest.param({"containers": [cpu(requests="1")], **cpu(limits="6")}, [], 6.0, id="the pod's own limit"),
+    ],
+)
+def test_a_pods_cpu_is_read_and_leaves_its_revision_alone(policy, spec, statuses, cores):
+    metadata = {"name": "p1", "uid": "u1", "labels": {"pod-template-hash": "a"}}
+    document = {"metadata": metadata, "spec": spec, "status": {"podIP": "10.0.0.1", "containerStatuses": statuses}}
+    metrics = PolicyMetrics(values={ScrapeInfo.TARGET: {"p1": 1.0}})
+    (instance,) = build_instances(policy(), (), metrics, KubeView(pods=Known((parse_pod(document),))), AT)
+    assert (instance.revision, instance.cpu_cores) == ("a", cores)

@@ -27,7 +27,7 @@ def former_queries(monkeypatch):
         return read(reader, policy, at, deadline)
 
     monkeypatch.setattr(MetricsReader, "read_former_rates", record)
-    monkeypatch.setattr("trimtab_controller.clients.state_migration.CORRECTED_PRESETS", {None})
+    monkeypatch.setattr("trimtab_controller.clients.state_migration.CORRECTED_PRESETS", {2: {None}})
     return queries
 
 

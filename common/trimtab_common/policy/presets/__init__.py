@@ -46,7 +46,7 @@ class Preset:
         may_push: whether each of the server's processes may push its own series instead of being scraped.
         is_sidecar: whether a proxy before the server exports the metrics. Its timers include the server's socket,
             and its scrapes do not wait there.
-        former_rate: the query for `rate` up to release 0.11, if it counted other requests than today's.
+        former_rate: the query for `rate` before its correction, with which a stored capacity is converted.
     """
 
     name: str

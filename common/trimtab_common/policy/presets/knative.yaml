@@ -14,31 +14,44 @@ notes:
     There is no queue signal, because kn_serving_queue_depth includes running requests and is not reset when the last
     one ends.
   - >-
-    A client disconnect during a streamed response counts as 500. For streaming, set `errors` to a PromQL query on the
-    model server's or Istio's metrics.
+    Store the proxy's http_server_request_duration_seconds. Without it, the wait for `containerConcurrency` and the 503s
+    of a full queue are missed, and a client disconnect during a streamed response counts as 500.
   - >-
     The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
+fragments:
+  # Only the HTTP histogram includes the proxy's queue. The invocation histogram stands in where it is not stored.
+  requests: |-
+    (sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,$proxy}[$window]))
+    or sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector}[$window])))
+  seconds: |-
+    (sum by ($by) (rate(http_server_request_duration_seconds_sum{$selector,$proxy}[$window]))
+    or sum by ($by) (rate(kn_serving_invocation_duration_seconds_sum{$selector}[$window])))
+  percentile: |-
+    (histogram_quantile($quantile, sum by ($by, le) (rate(http_server_request_duration_seconds_bucket{$selector,$proxy}[$window])))
+    or histogram_quantile($quantile, sum by ($by, le) (rate(kn_serving_invocation_duration_seconds_bucket{$selector}[$window]))))
+  # The application may export a histogram of the same name.
+  proxy: container=~"|queue-proxy",http_route=""
 age: |-
   max by ($by) (timestamp(kn_serving_invocation_duration_seconds_count{$selector}))
 queries:
   latency: |-
-    sum by ($by) (rate(kn_serving_invocation_duration_seconds_sum{$selector}[$window]))
-    / sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector}[$window]))
+    $seconds / $requests
   latencyQuantile: |-
-    sum by ($by) (rate(kn_serving_invocation_duration_seconds_sum{$selector}[$window]))
-    / sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector}[$window]))
-    > (histogram_quantile($quantile, sum by ($by, le) (rate(kn_serving_invocation_duration_seconds_bucket{$selector}[$window]))) >= 10)
-    or histogram_quantile($quantile, sum by ($by, le) (rate(kn_serving_invocation_duration_seconds_bucket{$selector}[$window])))
+    $seconds / $requests > ($percentile >= 10) or $percentile
   rate: |-
-    sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector}[$window]))
+    $requests
   errors: |-
     (
-      sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector,http_response_status_code=~"5.."}[$window]))
+      sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,$proxy,http_response_status_code=~"5.."}[$window]))
+      or 0 * sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,$proxy}[$window]))
+      or sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector,http_response_status_code=~"5.."}[$window]))
       or 0 * sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector}[$window]))
     )
-    / sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector}[$window]))
+    / $requests
   rejections: |-
-    sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector,http_response_status_code=~"4..",http_response_status_code!="429"}[$window]))
+    sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,$proxy,http_response_status_code=~"4..",http_response_status_code!="429"}[$window]))
+    or 0 * sum by ($by) (rate(http_server_request_duration_seconds_count{$selector,$proxy}[$window]))
+    or sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector,http_response_status_code=~"4..",http_response_status_code!="429"}[$window]))
     or 0 * sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector}[$window]))
   inFlight: |-
-    sum by ($by) (rate(kn_serving_invocation_duration_seconds_sum{$selector}[$window]))
+    $seconds

@@ -11,6 +11,8 @@ notes:
     `max serve` exposes metrics on port 8001, or on `MAX_SERVE_METRICS_ENDPOINT_PORT`.
   - >-
     5xx responses count as errors. Client disconnects during a stream do not.
+  - >-
+    The queue is exported since MAX 26.4. With an older release, an overload shows only in the latency.
 age: |-
   max by ($by) (timestamp(maxserve_request_time_milliseconds_count{$selector}))
 queries:

@@ -13,7 +13,8 @@ from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError
 from trimtab_common.kubernetes.client import KubeApi, resource_path
-from trimtab_common.kubernetes.pods import DEFAULT_PROBE_SECONDS, unfinished_pods
+from trimtab_common.kubernetes.pods import unfinished_pods
+from trimtab_common.kubernetes.probes import DEFAULT_PROBE_SECONDS, probe_request
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
@@ -119,7 +120,7 @@ def _probes_on_serving_port(pod: Raw, instance: Instance) -> Iterator[Probe]:
         named_ports = {port.get("name"): port.get("containerPort") for port in container.get("ports") or ()}
         for kind in (_LIVENESS, _READINESS):
             settings = container.get(kind) or {}
-            port = (settings.get("httpGet") or {}).get("port")
+            port = probe_request(pod["spec"], settings).get("port")
             if port and re.search(rf":{named_ports.get(port, port)}(/|$)", instance.endpoint or ""):
                 yield Probe(
                     kind=kind,

@@ -26,7 +26,19 @@ _GROUPING = re.compile(r"\b(?:by|on)\s*\(([^)]*)\)")
 _SERVICE_CHOICE = re.compile(r"\band on \(\$by, \w+\) topk by \(\$by\) \(")
 _QUANTILE_OPERAND = re.compile(r"\bhistogram_quantile\s*\([^,]*,[\s(]*(\w+)")
 _ALLOWED_OPERATIONS = frozenset(
-    {"histogram_quantile", "sum", "by", "rate", "irate", "increase", "or", "on", "group_left", "clamp_min"}
+    {
+        "histogram_quantile",
+        "sum",
+        "by",
+        "rate",
+        "irate",
+        "increase",
+        "or",
+        "on",
+        "group_left",
+        "clamp_min",
+        "min_over_time",
+    }
 )
 _BUCKET_LABELS = frozenset({"le", "vmrange"})
 

@@ -1,4 +1,4 @@
-"""The request rate as release 0.11 read it. Only `state_migration` asks, for the unit of a stored capacity."""
+"""The request rate before its correction. Only `state_migration` asks, for the unit of a stored capacity."""
 
 from __future__ import annotations
 

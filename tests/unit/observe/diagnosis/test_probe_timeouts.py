@@ -66,6 +66,13 @@ def test_a_restarted_busy_pod_gets_settings_for_both_probes():
     )
 
 
+def test_a_probe_that_istio_forwards_to_the_server_is_reported():
+    meshed = pod({"livenessProbe": {"httpGet": {"path": "/app-health/model/livez", "port": 15020}}}, ended={})
+    variable = {"name": "ISTIO_KUBE_APP_PROBERS", "value": '{"/app-health/model/livez": {"httpGet": {"port": 8000}}}'}
+    meshed["spec"]["initContainers"] = [{"name": "istio-proxy", "env": [variable]}]
+    assert "was restarted" in fault(meshed)
+
+
 def test_an_unready_busy_pod_gets_settings_for_the_probes_that_it_has():
     text = fault(pod({"readinessProbe": {"httpGet": {"port": 8000}}}, ready=False))
     assert "turned unready" in text

@@ -24,6 +24,7 @@ class Observation:
         has_standing_queue: whether work has waited for long enough to prove that the replicas are full.
         revision: the pod template of all replicas, if they share one.
         cache_usage: the share of a decode server's KV cache that is in use; 0 if that is unknown.
+        cpu_cores: the CPU that a replica may use, if it is known.
     """
 
     at: float
@@ -41,3 +42,4 @@ class Observation:
     has_standing_queue: bool
     revision: str | None
     cache_usage: float = 0.0
+    cpu_cores: float | None = None

@@ -11,6 +11,7 @@ from dataclasses import replace
 from math import inf, sqrt
 
 from trimtab_controller.decide.replicas.measure.observation import Observation
+from trimtab_controller.decide.replicas.measure.rollout import is_resized
 from trimtab_controller.decide.replicas.measure.trial import (
     BACKOFF_FACTOR,
     MEMORY_SECONDS,
@@ -72,6 +73,7 @@ def _learn_from_slo(before: CapacityState | None, observed: Observation, warm_up
         state,
         at=observed.at,
         revision=observed.revision or state.revision,
+        cpu_cores=state.cpu_cores or observed.cpu_cores,
         recent=sliding_window_max(state.recent, observed.throughput, observed.at, observed.lag_seconds),
         sustained=_approach(state.sustained, observed.throughput, elapsed_seconds / max(warm_up_seconds, 1.0)),
     )
@@ -156,10 +158,11 @@ def is_far_above_earlier_load(state: CapacityState) -> bool:
 
 
 def _follow_revision(state: CapacityState | None, observed: Observation) -> CapacityState:
-    """Start from the current load at first, and again when another pod template serves all of it."""
+    """Start from the current load at first, and again when another pod template or pod size serves all of it."""
     capacity = observed.throughput
     if state is not None:
-        if state.revision is None or observed.revision in {None, state.revision}:
+        is_same_revision = state.revision is None or observed.revision in {None, state.revision}
+        if is_same_revision and not is_resized(state.cpu_cores, observed.cpu_cores):
             return state
         capacity = min(state.capacity, (1.0 + MAX_PROBE_STEP) * capacity)
     return CapacityState(observed.at, capacity, sustained=observed.throughput)

@@ -151,6 +151,17 @@ def test_the_capacity_is_learned_again_once_another_revision_serves_everything(s
     assert capacity.rps <= 9.01
 
 
+@pytest.mark.parametrize(
+    ("cores", "is_kept"),
+    [([4, 4, 4, 4], True), ([4, 4, 4, 5], True), ([None] * 4, True), ([8] * 4, False), ([4, 2, 2, 2], False)],
+    ids=["same", "a small step", "unknown", "larger", "smaller"],
+)
+def test_the_capacity_is_learned_again_after_a_resize_in_place(saturated, cores, is_kept):
+    saturated.show(llm(5.0, revision="a", cpu_cores=4), 1)
+    fleet = [replace(one, cpu_cores=each) for one, each in zip(llm(5.0, revision="a"), cores, strict=True)]
+    assert saturated.show(fleet, 1).capacity.is_measured == is_kept
+
+
 def test_an_slo_violation_at_a_low_load_leaves_the_capacity_alone(saturated):
     saturated.show(llm(2.0))
     plan = saturated.show(llm(2.0, ttft=9.0))

@@ -17,7 +17,7 @@ TICK_SECONDS = 15.0
 FULL_SERVER = EndpointTraffic(SLOTS)
 
 
-def play(traffic_at, seconds, *, slo_seconds, slots=SLOTS):
+def play(traffic_at, seconds, *, slo_seconds, slots=SLOTS, cores_at=lambda _: None):
     """Yield each tick's plan and the state of the rule for slots."""
     scaling = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 1, "to": 40}, "maxReplicas": 40, "demand": {}}
     instances = {"selector": {"namespace": "models", "service": "m"}, "endpoint": "http://{pod}:8000"}
@@ -27,10 +27,11 @@ def play(traffic_at, seconds, *, slo_seconds, slots=SLOTS):
     rules = LoadPolicy.model_validate(
         {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec}
     )
-    pods = [instance(f"{n}", rate=None, cpu=None, latency=None, errors=None) for n in range(REPLICAS)]
     memory = PolicyState()
     for tick in range(int(seconds / TICK_SECONDS)):
         at = tick * TICK_SECONDS
+        unmeasured = dict.fromkeys(("rate", "cpu", "latency", "errors"))
+        pods = [instance(f"{n}", **unmeasured, cpu_cores=cores_at(at)) for n in range(REPLICAS)]
         fleet = {"hpa": hpa(REPLICAS, 40), "scale": scale(REPLICAS), "traffic": Known(traffic_at(at))}
         plan, memory = decide(rules, snapshot(pods, 1000.0 + at, **fleet), memory)
         yield at, plan, memory.replicas.slots
@@ -57,6 +58,19 @@ def test_the_pause_between_batches_is_no_slowdown_and_their_end_no_record():
     assert speeds[-1].fastest_seconds >= BATCH_SECONDS
     assert speeds[-1].peak_rps <= 1.5 * SLOTS / BATCH_SECONDS
     assert speeds[-1].contended_at is None
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_kept"),
+    [(4.0, 4.0, True), (None, 4.0, True), (4.0, 2.0, False)],
+    ids=["same", "first known", "resized"],
+)
+def test_replicas_that_are_resized_in_place_set_their_own_records(before, after, is_kept):
+    def slowing(at):  # requests take 4 s at first, and 5 s after five minutes
+        return traffic(at, int(RUNNING * (min(at, 300.0) / 4.0 + max(at - 300.0, 0.0) / 5.0)), 4.0)
+
+    *_, (_, _, slots) = play(slowing, 600.0, slo_seconds=20.0, cores_at=lambda at: before if at < 450.0 else after)
+    assert slots.speed.fastest_seconds == pytest.approx(4.0 if is_kept else 5.0, rel=0.1)
 
 
 def test_a_hang_shows_within_two_batches_but_does_not_discard_the_slots():
