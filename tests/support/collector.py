@@ -5,7 +5,8 @@ import re
 UNSUFFIXED_COUNTERS = (
     "envoy_cluster_upstream_rq(?:_xx)?|nv_inference_request_(?:success|failure|duration_us)|Requests[245]XX"
     "|ts_(?:inference|queue)_latency_microseconds|(?:te|tgi)_request_(?:count|success|failure)"
-    "|ovms_requests_(?:success|fail)|revision_app_request_count|:tensorflow:serving:request_count"
+    "|ovms_requests_(?:success|fail)|revision_(?:app_)?request_count|:tensorflow:serving:request_count"
+    "|te_(?:embed|predict)_success"
 )
 """The metrics that presets read, and that their servers declare as counters without ending them in `_total`."""
 
