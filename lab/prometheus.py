@@ -51,6 +51,7 @@ class PrometheusServer(Service):
         program: str | None = None,
         retention: str = "2h",
         flags: Sequence[str] = (),
+        query_log: Path | None = None,
     ) -> PrometheusServer:
         """Start Prometheus with its files in `folder`, and wait until it answers queries.
 
@@ -59,7 +60,8 @@ class PrometheusServer(Service):
 
         `scrape_config` adds fields to the scrape configuration, such as `metric_relabel_configs`. `web_config` is the
         content of the web configuration file, such as `tls_server_config` and `basic_auth_users`. `port` defaults to a
-        free one. `retention` is a Prometheus duration. `flags` are appended to the command line.
+        free one. `retention` is a Prometheus duration. `flags` are appended to the command line. `query_log` gets
+        a line of JSON with each query's statistics.
 
         Raises:
             LabError: there is no `prometheus`, or it did not start.
@@ -76,7 +78,8 @@ class PrometheusServer(Service):
             **(scrape_config or {}),
         }
         timing = {"scrape_interval": scrape_interval, "scrape_timeout": scrape_interval}
-        config = {"global": timing, "scrape_configs": [scrape]}
+        logging = {"query_log_file": str(query_log)} if query_log else {}
+        config = {"global": timing | logging, "scrape_configs": [scrape]}
         (folder / "prometheus.yml").write_text(yaml.safe_dump(config), encoding="utf-8")
         write_targets(folder / "targets.json", targets)
         command = [

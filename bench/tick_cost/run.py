@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 import subprocess
 import sys
 import tempfile
@@ -18,7 +17,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
-from urllib.request import urlopen
+from typing import TextIO
 
 from bench.tick_cost import fleet
 from lab.cluster.emulator.emulator import write_kubeconfig
@@ -53,21 +52,18 @@ class Controller:
     policies: int
     process: subprocess.Popen[str]
     log: Path
-    prometheus_url: str
     cpu_seconds: list[float] = field(default_factory=list)
-    samples: int = 0
+    samples: list[int] = field(default_factory=list)
     peak_mib: float = 0.0
 
     def tick(self, at: int, *, is_measured: bool) -> None:
         """Run one tick. Raise `LabError` if it was cheap because it did not do all its work."""
-        samples_before = count_samples(self.prometheus_url)
         print(at, file=self.process.stdin, flush=True)
         cost = json.loads(self.process.stdout.readline() or "null")
         if cost is None or (is_measured and cost["complete"] < self.policies):
             raise LabError(f"a tick of {self.policies} policies was incomplete:\n{self.log.read_text()[-3000:]}")
         if is_measured:
             self.cpu_seconds.append(cost["cpu_seconds"])
-            self.samples += count_samples(self.prometheus_url) - samples_before
             self.peak_mib = cost["peak_mib"]
 
     def cpu_ratio(self, other: Controller) -> float:
@@ -75,11 +71,9 @@ class Controller:
         return median(own / theirs for own, theirs in zip(self.cpu_seconds, other.cpu_seconds, strict=True))
 
 
-def count_samples(prometheus_url: str) -> int:
-    """Return how many samples all of Prometheus's queries have read so far."""
-    with urlopen(f"{prometheus_url}/metrics", timeout=60) as response:
-        text = response.read().decode()
-    return int(float(re.search(r"^prometheus_engine_query_samples_total (\S+)", text, re.MULTILINE)[1]))
+def count_samples(query_log: TextIO) -> int:
+    """Return how many samples Prometheus has read for the queries that it has logged since the last call."""
+    return sum(json.loads(line)["stats"]["samples"]["totalQueryableSamples"] for line in query_log)
 
 
 def start_controller(
@@ -106,7 +100,7 @@ def start_controller(
     with log.open("w") as stderr:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": stderr}
         process = stack.enter_context(subprocess.Popen(command, env=environment_for(checkout), text=True, **pipes))
-    return Controller(checkout, len(services), process, log, prometheus_url)
+    return Controller(checkout, len(services), process, log)
 
 
 def measure(
@@ -120,7 +114,8 @@ def measure(
     unrelated = {"quiet": 0, "crowded": options.unrelated_pods}
     all_services = [service for services in (*fleets, *mixed.values()) for service in services]
     fleet.write_series(folder / "prometheus", all_services, start - HISTORY_SECONDS, ticks.stop, unrelated)
-    prometheus = stack.enter_context(PrometheusServer.start(folder / "prometheus"))
+    prometheus = stack.enter_context(PrometheusServer.start(folder / "prometheus", query_log=folder / "queries"))
+    query_log = stack.enter_context((folder / "queries").open())
     controllers = [
         start_controller(folder / f"{index}-{len(services)}", checkout.resolve(), services, prometheus.url, stack)
         for index, checkout in enumerate([ROOT, *options.against])
@@ -133,6 +128,7 @@ def measure(
     for index, at in enumerate(ticks):
         for controller in (*controllers, quiet, crowded):
             controller.tick(at, is_measured=index >= WARM_UP_TICKS)
+            controller.samples.append(count_samples(query_log))
     return controllers, quiet, crowded
 
 
@@ -171,7 +167,7 @@ def main(argv: list[str]) -> int:
     crowded_ratios = {
         "CPU time": crowded.cpu_ratio(quiet),
         "memory": crowded.peak_mib / quiet.peak_mib,
-        "Prometheus samples": crowded.samples / quiet.samples,
+        "Prometheus samples": sum(crowded.samples) / sum(quiet.samples),
     }
     for name, ratio in crowded_ratios.items():
         subject = f"{name}, with / without {options.unrelated_pods} unrelated pods"
