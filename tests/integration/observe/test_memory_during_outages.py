@@ -23,6 +23,15 @@ HTTP_HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % (2 * len(PART))
 REDIS_HEAD = b"*2\r\n$%d\r\n%s\r\n$100\r\n" % (len(PART), PART)
 
 
+def redis_handshake(request):
+    """Return the reply to a command that sets up a Redis connection; empty for any other request."""
+    if request.endswith(b"\r\nHELLO\r\n"):
+        return b"*2\r\n+mode\r\n+standalone\r\n"
+    if b"\r\nHELLO\r\n" in request:
+        return b"%1\r\n+proto\r\n:3\r\n"
+    return b"+OK\r\n" * request.count(b"\r\nCLIENT\r\n")
+
+
 @contextmanager
 def breaking_off(response):
     """Run a server that closes each connection after this incomplete response. It counts them in `calls`."""
@@ -30,9 +39,8 @@ def breaking_off(response):
     class Handler(socketserver.BaseRequestHandler):
         def handle(self):
             request = self.request.recv(1 << 16)
-            while re.search(rb"\r\n(CLIENT|HELLO)\r\n", request):  # a Redis connection's handshake succeeds
-                is_hello = b"HELLO" in request
-                self.request.sendall(b"%1\r\n+proto\r\n:3\r\n" if is_hello else b"+OK\r\n" * request.count(b"CLIENT"))
+            while reply := redis_handshake(request):
+                self.request.sendall(reply)
                 request = self.request.recv(1 << 16)
             if not request:
                 return
