@@ -68,7 +68,7 @@ def _warnings_about_pods(app: App, snapshot: Snapshot) -> list[str]:
     namespaces = namespaces_with_roles(app.store.policies, rosters)
     pods = read_pods(app.kube, namespaces, {ROLE_LABEL: Role.PREFILL}, deadline)
     shutdown = read_shutdown_warnings(app.kube, app.store.policies, rosters, snapshot.services, deadline)
-    probes = read_probe_warnings(app.kube, app.store.policies, snapshot.services, deadline)
+    probes = read_probe_warnings(app.kube, app.store.policies, rosters, snapshot.services, deadline)
     return [*observer.notices.values(), *describe_unused_prefill_pods(rosters, pods), *shutdown, *probes]
 
 

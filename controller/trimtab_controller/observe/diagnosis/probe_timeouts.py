@@ -12,12 +12,13 @@ from typing import Any
 from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError
-from trimtab_common.kubernetes.client import KubeApi, resource_path
-from trimtab_common.kubernetes.pods import unfinished_pods
+from trimtab_common.kubernetes.client import KubeApi
 from trimtab_common.kubernetes.probes import DEFAULT_PROBE_SECONDS, probe_request
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
+from trimtab_controller.observe.kubernetes.raw_pods import read_raw_pods
+from trimtab_controller.observe.kubernetes.roster import Roster
 
 MANUAL = f"{DOCS}/troubleshooting.md#busy-pods-restart-or-turn-unready"
 TIMEOUT_SECONDS = 30
@@ -60,7 +61,11 @@ class Probe:
 
 
 def read_probe_warnings(
-    kube: KubeApi, policies: Sequence[LoadPolicy], services: Mapping[str, ServiceSnapshot], deadline: Deadline
+    kube: KubeApi,
+    policies: Sequence[LoadPolicy],
+    rosters: Mapping[str, Roster],
+    services: Mapping[str, ServiceSnapshot],
+    deadline: Deadline,
 ) -> list[str]:
     """Return a warning for each policy whose pods fail their probes because they are busy."""
     warnings: list[str] = []
@@ -72,7 +77,7 @@ def read_probe_warnings(
         namespace = policy.metadata.namespace
         if namespace not in pods:
             try:
-                pods[namespace] = _read_pods(kube, namespace, deadline)
+                pods[namespace] = read_raw_pods(kube, namespace, rosters, deadline)
             except DependencyError as error:
                 pods[namespace] = {}
                 warnings.append(f"the probes of the pods in {namespace} were not checked: {error}")
@@ -159,9 +164,3 @@ def _has_turned_unready(status: Raw, conditions: Sequence[Raw]) -> bool:
 def _parse_time(text: str | None, default: float) -> float:
     """Convert an RFC 3339 timestamp to Unix time."""
     return datetime.fromisoformat(text).timestamp() if text else default
-
-
-def _read_pods(kube: KubeApi, namespace: str, deadline: Deadline) -> dict[str, Raw]:
-    """List a namespace's pods by name."""
-    pods = unfinished_pods(kube, resource_path("v1", "pods", namespace), {}, deadline)
-    return {(pod.get("metadata") or {}).get("name", ""): pod for pod in pods}

@@ -11,12 +11,12 @@ from typing import Any
 from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError
-from trimtab_common.kubernetes.client import KubeApi, resource_path
+from trimtab_common.kubernetes.client import KubeApi
 from trimtab_common.kubernetes.containers import parse_containers, parse_grace_seconds, serving_container
-from trimtab_common.kubernetes.pods import unfinished_pods
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
+from trimtab_controller.observe.kubernetes.raw_pods import read_raw_pods
 from trimtab_controller.observe.kubernetes.roster import Roster
 
 MANUAL = f"{DOCS}/operate.md#graceful-shutdown-of-model-servers"
@@ -52,22 +52,22 @@ def read_shutdown_warnings(
 ) -> list[str]:
     """Return a warning for each fault in how a policy's workloads shut down, judged by their newest pods."""
     warnings: list[str] = []
-    specs: dict[str, Mapping[str, Raw]] = {}
+    pods: dict[str, Mapping[str, Raw]] = {}
     for policy in policies:
         roster = rosters.get(policy.key)
         if roster is None or not roster.pods:
             continue
         namespace = policy.metadata.namespace
-        if namespace not in specs:
+        if namespace not in pods:
             try:
-                specs[namespace] = _read_pod_specs(kube, namespace, deadline)
+                pods[namespace] = read_raw_pods(kube, namespace, rosters, deadline)
             except DependencyError as error:
-                specs[namespace] = {}
+                pods[namespace] = {}
                 warnings.append(f"the shutdown settings of the pods in {namespace} were not checked: {error}")
         longest_seconds = longest_request_seconds(policy, services[policy.key])
         newest = {pod.workload: pod.name for pod in sorted(roster.pods, key=lambda pod: pod.created_at or 0.0)}
         for workload, name in sorted(newest.items()):
-            if spec := specs[namespace].get(name):
+            if spec := pods[namespace].get(name, {}).get("spec"):
                 faults = describe_faults(policy, parse_shutdown(spec, policy), longest_seconds)
                 warnings += [f"{policy.key}: warning: {workload} {fault} ({MANUAL})" for fault in faults]
     return warnings
@@ -131,12 +131,6 @@ def _describe_cut_streams(policy: LoadPolicy, shutdown: Shutdown, longest_second
             f"is killed after {shutdown.grace} s, but preStop and the open streams need up to {needed} s; "
             f"set terminationGracePeriodSeconds to at least {needed}"
         )
-
-
-def _read_pod_specs(kube: KubeApi, namespace: str, deadline: Deadline) -> dict[str, Raw]:
-    """List the specs of a namespace's pods by name."""
-    pods = unfinished_pods(kube, resource_path("v1", "pods", namespace), {}, deadline)
-    return {(pod.get("metadata") or {}).get("name", ""): pod.get("spec") or {} for pod in pods}
 
 
 def _shutdown_timeout_seconds(command_line: str) -> int | None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from trimtab_common.deadline import Deadline
-from trimtab_common.errors import DependencyError
+from trimtab_common.errors import DependencyError, drop_frames
 from trimtab_controller.observe.prometheus.retry import Retrier
 
 Points = tuple[tuple[float, float], ...]
@@ -60,7 +60,7 @@ class ChunkedQuery:
             except DependencyError as error:
                 half_of_the_rest = (until - since) // self._step_seconds // 2
                 points_to_skip = max(self._min_points, min(points_to_skip, half_of_the_rest))
-                chunk = Chunk(since, self._end_of(since, until, points_to_skip), error=error)
+                chunk = Chunk(since, self._end_of(since, until, points_to_skip), error=drop_frames(error))
                 points_to_skip *= 2
             self._last_error = chunk.error
             yield chunk

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from trimtab._clock import Clock
 from trimtab_common.deadline import Deadline
-from trimtab_common.errors import Denied, DependencyError, Rejected, Throttled, TimedOut, Unreachable
+from trimtab_common.errors import Denied, DependencyError, Rejected, Throttled, TimedOut, Unreachable, drop_frames
 from trimtab_common.settings import Settings
 from trimtab_controller.observe.prometheus.client import SYSTEM, PartialAnswer, PrometheusServer
 
@@ -133,13 +133,13 @@ class Retrier:
         try:
             self._send(lambda limit: self.server.instant_query("vector(1)", self._clock.time(), limit))
         except DependencyError:
-            self.down = self.down or error
+            self.down = self.down or drop_frames(error)
 
     def _pause(self, error: DependencyError, backoff_seconds: float) -> None:
         """Wait for the backoff or the store's `Retry-After`; mark the store as down if there is no time for that."""
         seconds = max(backoff_seconds, error.retry_after_seconds)
         if seconds > MAX_PAUSE_SECONDS or seconds >= self._deadline.remaining_seconds():
-            self.down = error
+            self.down = drop_frames(error)
         elif seconds:
             self._on_retry(error)
             self._clock.sleep(seconds)

@@ -12,6 +12,8 @@ from trimtab_common.errors import DependencyError
 from trimtab_common.signals import Signal
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.observe.diagnosis.probe_timeouts import MANUAL, describe_fault, read_probe_warnings
+from trimtab_controller.observe.kubernetes.pod_selectors import PodScope, PodSelector
+from trimtab_controller.observe.kubernetes.roster import Roster
 
 NOW = 1_800_000_000.0
 HTTP = {"httpGet": {"path": "/health", "port": "http"}}
@@ -137,7 +139,8 @@ class Kube:
 
 
 def read(kube, made, snapshot):
-    return read_probe_warnings(kube, [made], {made.key: snapshot}, Deadline.after(5.0))
+    rosters = {made.key: Roster(scope=PodScope(scaled=PodSelector("app=svc")))}
+    return read_probe_warnings(kube, [made], rosters, {made.key: snapshot}, Deadline.after(5.0))
 
 
 def test_the_warning_names_the_policy_and_the_manual(policy):
