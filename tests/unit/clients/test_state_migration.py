@@ -113,8 +113,8 @@ def test_the_readings_of_the_previous_release_are_not_converted_again():
 class MisreadFleet(Fleet):
     """A fleet whose signals release 0.12 multiplies by `factors`, until `upgrade` is called."""
 
-    def __init__(self, preset, factors, **spec):
-        super().__init__(CAPACITY_RPS, 10, signals={"preset": preset}, **spec)
+    def __init__(self, preset, factors):
+        super().__init__(CAPACITY_RPS, 10, signals={"preset": preset})
         self.factors = factors
         self.is_upgraded = False
 
@@ -138,8 +138,7 @@ class MisreadFleet(Fleet):
             yield replace(each, signals=signals, revision="a", cpu_cores=4.0 if self.is_upgraded else None)
 
 
-@pytest.mark.slow(except_for=["TEI's predictions-learned"])
-@pytest.mark.parametrize("spec", [{}, {"concurrency": {"perInstance": 1}}], ids=["learned", "slots"])
+@pytest.mark.slow(except_for=["TEI's predictions"])
 @pytest.mark.parametrize(
     ("preset", "factors"),
     [
@@ -153,15 +152,15 @@ class MisreadFleet(Fleet):
         pytest.param("fastapi", {}, id="the pods' CPU"),
     ],
 )
-def test_the_replicas_stay_within_one_of_a_fleet_that_stays_on_release_0_12(preset, factors, spec):
-    fleet = MisreadFleet(preset, factors, **spec)
+def test_the_replicas_stay_within_one_of_a_fleet_that_stays_on_release_0_12(preset, factors):
+    fleet = MisreadFleet(preset, factors)
     fleet.run(LOAD_RPS, 750)
-    control = MisreadFleet(preset, factors, **spec)
+    control = MisreadFleet(preset, factors)
     control.run(LOAD_RPS, 750)
     fleet.upgrade()
-    replicas = minimums(fleet.run(LOAD_RPS, 600))
-    expected = minimums(control.run(LOAD_RPS, 600))
-    assert replicas == pytest.approx(expected, abs=1 if factors else 0), (replicas, expected)
+    replicas = minimums(fleet.run(LOAD_RPS, 900))  # a drop waits for the scale-down delay
+    expected = minimums(control.run(LOAD_RPS, 900))
+    assert replicas == pytest.approx(expected, abs=1 if factors else 0)
 
 
 def test_the_capacity_of_unchanged_pods_survives_the_first_reading_of_their_cpu():

@@ -42,14 +42,16 @@ queries:
   rate: |-
     $requests
   errors: |-
-    (
-      (sum by ($by) (rate(te_request_failure{$selector,err=~"inference|overloaded"}[$window])) or $zero) < $unsuccessful
+    min by ($by) (
+      label_replace(sum by ($by) (rate(te_request_failure{$selector,err=~"inference|overloaded"}[$window])) or $zero, "unit", "texts", "", "")
       or $unsuccessful
     )
     / $requests
   rejections: |-
-    (sum by ($by) (rate(te_request_failure{$selector,err!~"inference|overloaded"}[$window])) or $zero) < $unsuccessful
-    or $unsuccessful
+    min by ($by) (
+      label_replace(sum by ($by) (rate(te_request_failure{$selector,err!~"inference|overloaded"}[$window])) or $zero, "unit", "texts", "", "")
+      or $unsuccessful
+    )
   inFlight: |-
     sum by ($by) (rate(te_request_duration_sum{$selector}[$window]))
   queue: |-
