@@ -33,11 +33,15 @@ class Browser:
         self._session = self._call("Target.attachToTarget", flatten=True, **target)
         self._call("Emulation.setFocusEmulationEnabled", enabled=True)
 
-    def open(self, url: str, width: int, height: int = 400) -> None:
-        """Load a page in a viewport of this size, and wait for its content. Fail if it scrolls sideways."""
+    def navigate(self, url: str, width: int, height: int = 400) -> None:
+        """Start loading a page in a viewport of this size."""
         self._resize(width, height)
         self._call("Page.navigate", url="about:blank")
         self._call("Page.navigate", url=url)
+
+    def open(self, url: str, width: int, height: int = 400) -> None:
+        """Load a page in a viewport of this size, and wait for its content. Fail if it scrolls sideways."""
+        self.navigate(url, width, height)
         self.wait_for("document.readyState === 'complete' && document.querySelector('main > *') !== null")
         if self.evaluate("document.documentElement.scrollWidth") > width:
             raise RuntimeError(f"{url} overflows at {width} px")

@@ -11,10 +11,14 @@ CONTENT_TYPES = {
 }
 """A dashboard's files, by their path below its root."""
 
+SHARED_FILES = {"page.css": ["page.css"], "page.js": ["page.js", "idiomorph/idiomorph.min.js", "view.js"]}
+"""The files of this package that precede a dashboard's own styles and script."""
+
 
 def read_page_file(package: str, name: str) -> bytes:
     """Return one of `CONTENT_TYPES` from a package's `page` folder. Styles and scripts start with the shared part."""
     folder = files(package) / "page"
     if not name:
         return (folder / "page.html").read_bytes()
-    return (files(__name__) / name).read_bytes() + (folder / name).read_bytes()
+    parts = [*(files(__name__) / shared for shared in SHARED_FILES[name]), folder / name]
+    return b"\n".join(part.read_bytes() for part in parts)

@@ -4,10 +4,17 @@
 const MAX_ROWS = 50, CHART_HEIGHT = 190, LEFT = 52, RIGHT = 84, TOP = 10, BOTTOM = 20, LABEL_HEIGHT = 12;
 const main = document.getElementById("main"), age = document.getElementById("age");
 
+// Replace a node's event listeners, which are given by the event's type.
+function setListeners(node, listeners = {}) {
+  for (const [type, listener] of Object.entries(node.listeners ?? {})) node.removeEventListener(type, listener);
+  for (const [type, listener] of Object.entries(listeners)) node.addEventListener(type, listener);
+  node.listeners = listeners;
+}
+
 function make(space, tag, attributes, children) {
   const node = space ? document.createElementNS(space, tag) : document.createElement(tag);
   for (const [name, value] of Object.entries(attributes || {})) {
-    if (typeof value === "function") node.addEventListener(name, value);
+    if (typeof value === "function") setListeners(node, { ...node.listeners, [name]: value });
     else if (value !== null && value !== undefined && value !== false) node.setAttribute(name, value);
   }
   node.append(...children.flat().filter((child) => child !== null && child !== undefined && child !== ""));
@@ -78,10 +85,11 @@ function chart({ title, now, at, lines, slo, band, areas = [], show, steps, capt
     caption ? h("p", { class: "caption" }, caption) : null);
 }
 
-function table(heads, rows, id) {
+// keys: what identifies each row within the table, so that a refresh recognises a row that has moved.
+function table(heads, rows, id, keys = []) {
   return h("div", { class: "scroll", id, tabindex: "0", role: "region", "aria-label": heads.map((head) => head[0]).join(", ") }, h("table", {},
     h("thead", {}, h("tr", {}, heads.map(([name, kind]) => h("th", { scope: "col", class: kind }, name)))),
-    h("tbody", {}, rows.map((row) => h("tr", {}, row.map((value, place) => h("td", { class: heads[place][1], "data-head": heads[place][0] }, value)))))));
+    h("tbody", {}, rows.map((row, index) => h("tr", { id: known(keys[index]) && `${id}/${keys[index]}` }, row.map((value, place) => h("td", { class: heads[place][1], "data-head": heads[place][0] }, value)))))));
 }
 
 // The figures of `trimtab queue`, in its formats.
@@ -119,6 +127,6 @@ function queuesPanel({ queues, problem }, namesPolicies, waitingJobs = {}) {
   const commands = new Set(queues.filter(failed).map((queue) => `trimtab queue ${queue.queue === "http_jobs" ? "--failed" : "--dead-letters"}`));
   return h("section", { class: "panel" }, h("h2", {}, "Job queues"),
     pauses.length ? h("ul", { class: "notes" }, pauses.map((text) => h("li", {}, text))) : null,
-    problem ? h("p", { class: "bad" }, `The queues cannot be read: ${problem}`) : table(heads, rows, "job-queues"),
+    problem ? h("p", { class: "bad" }, `The queues cannot be read: ${problem}`) : table(heads, rows, "job-queues", queues.map((queue) => `${queue.policy}/${queue.queue}`)),
     [...commands].map((command) => h("p", { class: "caption" }, h("code", {}, command), " says why they failed.")));
 }

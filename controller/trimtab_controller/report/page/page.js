@@ -1,7 +1,7 @@
 // Reads /services and /services/NAMESPACE/NAME every few seconds and draws them. All text goes in as text, never as HTML.
 
 const REFRESH_MS = 3000, MAX_LABELS = 6;
-let answered = null, showAll = false, shownAt = "";
+let answered = null, showAll = false;
 
 const count = (value) => (known(value) ? String(Math.round(value * 10) / 10) : "–");
 function ago(from, to) {
@@ -280,11 +280,10 @@ function detail(service, now, queues) {
 function showDataAge(data) {
   const ticks = data.services ? data.services.filter((service) => service.at) : [data];
   const newest = Math.max(...ticks.map((service) => service.at || 0)), staleAfter = 3 * Math.min(...ticks.map((service) => service.interval || 15));
-  if (!newest || newest < 0) { age.textContent = "waiting for the first evaluation"; return; }
+  if (!newest || newest < 0) { showStatus("waiting for the first evaluation", false); return; }
   const old = data.now - newest;
-  age.className = old > staleAfter ? "old" : "";
   age.title = `times are in ${Intl.DateTimeFormat().resolvedOptions().timeZone}`;
-  age.textContent = old > staleAfter ? `Stale data: the last evaluation was ${ago(newest, data.now)}` : `data ${Math.round(Math.max(0, old))} s old`;
+  showStatus(old > staleAfter ? `Stale data: the last evaluation was ${ago(newest, data.now)}` : `data ${Math.round(Math.max(0, old))} s old`, old > staleAfter);
 }
 
 // The rest of the page does not need Redis, so a failure here is only a note.
@@ -298,27 +297,20 @@ async function readQueues(policy) {
 }
 
 async function refresh() {
-  const place = decodeURIComponent(location.hash.replace(/^#\/?/, ""));
+  const place = currentPlace();
   try {
     const answer = await fetch(place ? `services/${place}` : "services", { signal: AbortSignal.timeout(5000) });
-    if (answer.status === 404 && place) { main.replaceChildren(h("p", {}, `There is no active policy ${place}. `), h("a", { href: "#/", id: "back" }, "All services")); return; }
+    if (answer.status === 404 && place) { render(place, h("p", {}, `There is no active policy ${place}. `), h("a", { href: "#/", id: "back" }, "All services")); return; }
     if (!answer.ok) throw new Error(`status ${answer.status}`);
     const data = await answer.json();
-    if (data.replica) { main.replaceChildren(h("p", {}, `The replica ${data.replica} manages ${place}. `), h("a", { href: "#/", id: "back" }, "All services")); return; }
+    if (data.replica) { render(place, h("p", {}, `The replica ${data.replica} manages ${place}. `), h("a", { href: "#/", id: "back" }, "All services")); return; }
     const queues = place ? await readQueues(place) : null;
-    if (place !== decodeURIComponent(location.hash.replace(/^#\/?/, ""))) return; // the user has navigated away
+    if (place !== currentPlace()) return; // the user has navigated away
     answered = Date.now();
-    const focused = document.activeElement && document.activeElement.id, scrolled = [...main.querySelectorAll(".scroll")].map((box) => box.scrollLeft);
-    main.replaceChildren(...(place ? detail(data, data.now, queues) : data.services.length ? [...overview(data.services, data.now), ...data.gpu_pools.map(gpuPoolPanel), ...elsewhere(data.elsewhere)] : [h("p", {}, "There are no active policies.")]));
-    if (shownAt === place) {
-      [...main.querySelectorAll(".scroll")].forEach((box, number) => { box.scrollLeft = scrolled[number] || 0; });
-      if (focused && focused !== "main") document.getElementById(focused)?.focus({ preventScroll: true });
-    } else if (shownAt !== null) { scrollTo(0, 0); }
-    shownAt = place;
+    render(place, ...(place ? detail(data, data.now, queues) : data.services.length ? [...overview(data.services, data.now), ...data.gpu_pools.map(gpuPoolPanel), ...elsewhere(data.elsewhere)] : [h("p", {}, "There are no active policies.")]));
     showDataAge(data);
   } catch (error) {
-    age.className = "old";
-    age.textContent = answered ? `Trimtab has been unreachable since ${clock(answered / 1000)}` : "Trimtab is unreachable";
+    showStatus(answered ? `Trimtab has been unreachable since ${clock(answered / 1000)}` : "Trimtab is unreachable", true);
   }
 }
 

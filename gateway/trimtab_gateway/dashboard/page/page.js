@@ -330,22 +330,11 @@ function jobPanels({ jobs, services }) {
   ];
 }
 
-// Replace the page's content, and keep the focus and the tables' scroll positions.
 function draw(data) {
   const { services } = data;
-  const focusedId = document.activeElement?.id;
-  const scrolled = [...main.querySelectorAll(".scroll")].map((box) => [box.id, box.scrollLeft]);
   const unrouted = requestsPanel("Requests that reached no service", FAILED_REQUEST_COLUMNS, data.unrouted_requests, "unrouted");
   const panels = [...fleetPanels(data), unrouted, ...jobPanels(data)].filter(Boolean);
-  main.replaceChildren(...(panels.length ? [h("article", { class: "stack" }, panels)] : []), ...(services.length ? services.map(serviceSection) : [h("p", {}, "This gateway has no services.")]));
-  for (const [id, left] of scrolled) document.getElementById(id)?.scrollTo(left, 0);
-  if (focusedId) document.getElementById(focusedId)?.focus({ preventScroll: true });
-}
-
-function showStatus(text, isOld) {
-  age.textContent = text;
-  age.classList.toggle("old", isOld);
-  main.classList.toggle("old", isOld);
+  render("", ...(panels.length ? [h("article", { class: "stack" }, panels)] : []), ...(services.length ? services.map(serviceSection) : [h("p", {}, "This gateway has no services.")]));
 }
 
 async function refresh() {
