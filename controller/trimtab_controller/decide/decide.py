@@ -79,7 +79,15 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     begun = service.instances_complete or (memory.at is not None and memory.begun)
     instances = read_only({m.name: m.memory for m in view.fleet})
     gpu_pool = None if policy.gpu_pool is None else memory.gpu_pool
-    return plan, PolicyState(service.at, instances, begun=begun, gpu_pool=gpu_pool, version=memory.version, **states)
+    return plan, PolicyState(
+        service.at,
+        instances,
+        begun=begun,
+        gpu_pool=gpu_pool,
+        clients=view.client_history,
+        version=memory.version,
+        **states,
+    )
 
 
 def rerank(

@@ -227,7 +227,8 @@ class ServiceLevel:
         missing: descriptions of missing data, which forbids lowering anything.
         admission: the gateways' figures, for a policy with `admission`.
         shedding: set if the gateways refuse or delay more requests than the SLO allows.
-        objectives: each target of the SLO with its measured value.
+        objectives: each target of the SLO with the clients' verdict, which is for reports. The fields above may leave
+            out slow servers and waits, and steer the decisions.
         is_busy: whether requests run or have finished recently, even if their latency is not measured.
     """
 

@@ -20,19 +20,25 @@ def slo_status(level: ServiceLevel | None) -> tuple[str, str]:
     violations = _describe_violations(level)
     if violations:
         return "over", "; ".join(violations)
-    if level.latency is None and level.missing:
+    latencies = [objective for objective in level.objectives if objective.name != ERRORS]
+    is_measured = any(objective.measured is not None or objective.violated is not None for objective in latencies)
+    if not is_measured and level.missing:
         return "unknown", "; ".join(level.missing)
-    if not _has_latency_target(level):
+    if not latencies:
         return "unset", NO_LATENCY_TARGET
-    if level.latency is None:
+    if not is_measured:
         return _status_without_latency(level)
-    unmeasured = [objective.label for objective in level.objectives if objective.measured is None]
-    return ("unknown", f"no data for {' and '.join(unmeasured)}") if unmeasured else ("kept", "")
+    undecided = [
+        f"no data for {objective.label}" if objective.measured is None else str(objective)
+        for objective in level.objectives
+        if objective.violated is None
+    ]
+    return ("unknown", "; ".join(undecided)) if undecided else ("kept", "")
 
 
 def _status_without_latency(level: ServiceLevel) -> tuple[str, str]:
     """Tell a service without requests from a busy one that has no response time to judge."""
-    if not level.is_busy:
+    if not (level.is_busy or any(wait.is_included for objective in level.objectives for wait in objective.waits)):
         return "idle", "no requests"
     if all(objective.is_default for objective in level.objectives if objective.name != ERRORS):
         return "unset", "requests are being served; set slo.latency to judge their latency"
@@ -51,19 +57,9 @@ def objective_as_json(objective: Objective) -> dict[str, Any]:
     return {**asdict(objective), "label": objective.label, "summary": str(objective)}
 
 
-def _has_latency_target(level: ServiceLevel) -> bool:
-    """Return whether the SLO has a target for TTFT, ITL or end-to-end latency."""
-    return any(objective.name != ERRORS for objective in level.objectives)
-
-
 def _describe_violations(level: ServiceLevel) -> list[str]:
-    """Describe each violation of the SLO: at the gateways, of a latency target, and of the error target."""
-    violations = [] if level.shedding is None else [str(level.shedding)]
-    if level.slow is not None and _has_latency_target(level):
-        violations.append(str(level.slow))
-    else:
-        # If only some instances report an objective, it can be violated although the combined latency is not.
-        violations += [str(o) for o in level.objectives if o.violated and o.name != ERRORS]
-    if level.failing is not None:
-        violations.append(str(level.failing))
+    """Describe each violated objective. Without a stated latency target, the gateways' refusals stand alone."""
+    violations = [str(objective) for objective in level.objectives if objective.violated]
+    if level.shedding is not None and not any(str(level.shedding) in text for text in violations):
+        violations.insert(0, str(level.shedding))
     return violations

@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Any, TypeVar
 
 from trimtab_common.signals import Signal
+from trimtab_controller.model.client_history import ClientHistory
 from trimtab_controller.model.concurrency_state import ConcurrencyState
 from trimtab_controller.model.gpu_pool import GpuUsage
 from trimtab_controller.model.replicas_state import ReplicasState
@@ -144,6 +145,7 @@ class PolicyState:
         begun: whether a complete list of instances has been seen. Until then, none counts as new.
         gpu_pool: None unless the policy is a member of one.
         version: below `STATE_VERSION` until `state_migration` has converted the state of an earlier release.
+        clients: None unless the service has a queue or a gateway.
     """
 
     at: float | None = None
@@ -154,3 +156,4 @@ class PolicyState:
     begun: bool = True
     gpu_pool: GpuPoolState | None = None
     version: int = STATE_VERSION
+    clients: ClientHistory | None = None

@@ -267,7 +267,7 @@ def _measured_latencies(_: PolicyHistory, tick: PolicyTick) -> Values:
 
 
 def _violations(_: PolicyHistory, tick: PolicyTick) -> Values:
-    """Return 1 for each violated objective and 0 for each that is met, omitting those without a measured value."""
+    """Return 1 for each violated objective and 0 for each that is met, omitting those that are unknown."""
     return {(o.name,): int(o.violated) for o in _objectives(tick) if o.violated is not None}
 
 
@@ -409,7 +409,7 @@ POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick],
     ("trimtab_slo_target_error_ratio", "The share of requests that may fail.", "",
         lambda s, _: {(): None if s.policy is None else s.policy.spec.slo.errors}),
     ("trimtab_slo_measured_error_ratio", "The share of requests that fail; no series while it is unknown.", "",
-        lambda _, tick: {(): None if tick.plan.level is None else tick.plan.level.errors}),
+        lambda _, tick: {(): next((o.measured for o in _objectives(tick) if o.name == ERRORS), None)}),
     ("trimtab_slo_violated", "1 while an objective is violated, 0 while it is met; no series while it is unknown.",
         "objective", _violations),
     ("trimtab_in_flight_requests", "Requests in flight on all servers; no series while that is unknown.", "",

@@ -97,7 +97,7 @@ def test_the_latency_includes_only_a_wait_that_the_servers_did_not_time(phases, 
 def test_the_report_names_the_wait_in_the_sockets():
     report = slo_report(play((fleet(4.05), 1)).level)
     assert report["status"] == "over"
-    assert "3.5 s of that is a wait in the servers' sockets" in report["explanation"]
+    assert "a wait of 3.5 s in the servers' sockets" in report["explanation"]
     assert report["objectives"][0]["summary"] == (
         "p95 latency 4 s, target 3 s: violated "
         "(includes a wait of 3.5 s in the servers' sockets, which their own timers miss)"

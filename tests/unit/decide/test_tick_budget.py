@@ -10,7 +10,7 @@ from trimtab_controller.model.snapshot import Snapshot
 from trimtab_controller.model.tick import TickReport
 
 INTERVAL = 15.0
-SLOW = ServiceLevel(1.0, 0.0, Code.SloExceeded(quantile=0.95, latency=1.0, slo=0.5), None, ())
+SLOW = ServiceLevel(1.0, 0.0, Code.SloExceeded(statistic="p95", latency=1.0, slo=0.5), None, ())
 
 
 def policy(number):

@@ -33,18 +33,20 @@ def after(slo, fleet, ticks=12):
     ("slo", "times", "why"),
     [
         pytest.param({"ttft": "2s", "itl": "50ms"}, {}, None, id="kept, whatever a whole answer takes"),
-        pytest.param({"ttft": "2s", "itl": "50ms"}, {"ttft": 3.0}, "p95 TTFT is 3 s, 1.5 x the SLO (2 s)", id="ttft"),
+        pytest.param(
+            {"ttft": "2s", "itl": "50ms"}, {"ttft": 3.0}, "mean p95 TTFT is 3 s, 1.5 x the SLO (2 s)", id="ttft"
+        ),
         pytest.param(
             {"ttft": "2s", "itl": "50ms"},
             {"ttft": 3.0, "itl": 0.1},
-            "p95 ITL is 0.1 s, 2 x the SLO (0.05 s); p95 TTFT is 3 s, 1.5 x the SLO (2 s)",
+            "mean p95 ITL is 0.1 s, 2 x the SLO (0.05 s); mean p95 TTFT is 3 s, 1.5 x the SLO (2 s)",
             id="the worst comes first",
         ),
         pytest.param({"itl": "50ms"}, {"ttft": 3.0}, None, id="what is not promised counts for nothing"),
         pytest.param(
             {"ttft": "2s", "latency": "10s"},
             {},
-            "p95 latency is 20 s, 2 x the SLO (10 s)",
+            "mean latency is 20 s, 2 x the SLO (10 s)",
             id="a response time that is promised too",
         ),
     ],
@@ -67,7 +69,14 @@ def test_servers_that_miss_different_targets_are_named_when_no_average_is_violat
 def test_token_violation_keeps_its_reason_code_and_values():
     reason = view([server("a", ttft=3.0)], rules(ttft="2s", itl="50ms")).level.slow
     assert reason.code.name == "TokensExceeded"
-    assert reason.values == {"quantile": 95.0, "objective": "TTFT", "measured": 3.0, "ratio": 1.5, "slo": "2 s"}
+    assert reason.values == {
+        "quantile": 95.0,
+        "statistic": "p95",
+        "objective": "TTFT",
+        "measured": 3.0,
+        "ratio": 1.5,
+        "slo": "2 s",
+    }
 
 
 @pytest.mark.parametrize(("slo", "seconds"), [({"ttft": "2s"}, None), ({"ttft": "2s", "latency": "30s"}, 20.0)])

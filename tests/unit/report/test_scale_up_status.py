@@ -7,6 +7,7 @@ import pytest
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.objective import Objective
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Actuator, Change, DemandCalculation, Hold, Overload, Plan, ServiceLevel
 from trimtab_controller.model.reason import Code
@@ -19,6 +20,7 @@ from trimtab_controller.report.scale_up_status import UNRELATED_TO_SCALE_UP, sca
 KEY = "default/web"
 NOW = 10_000.0
 SCALING = {"scaleTargetRef": {"name": "web"}, "minReplicas": 2, "maxReplicas": 10}
+FAILING = Objective("errors", 0.01, 0.5, violated=True)
 SLOW = ServiceLevel(2.0, 0.0, None, None, (), shedding=Code.AdmissionViolations(share=0.5, allowed=0.05))
 NOTHING_PROPOSED = {"state": "held", "reasons": ["no scaling rule asks for more replicas than run now"]}
 
@@ -179,7 +181,11 @@ def test_increase_whose_write_failed_shows_the_error():
     ("plan_fields", "reason"),
     [
         (
-            {"level": replace(SLOW, shedding=None, failing=Code.ErrorsExceeded(errors=0.5, slo=0.01))},
+            {
+                "level": replace(
+                    SLOW, shedding=None, failing=Code.ErrorsExceeded(errors=0.5, slo=0.01), objectives=(FAILING,)
+                )
+            },
             "errors alone add no replicas",
         ),
         ({"level": replace(SLOW, missing=("rate of web-0",))}, "missing data: rate of web-0"),

@@ -73,11 +73,14 @@ def test_only_the_targets_of_the_policy_are_reported(reports, preset, slo, targe
 
 def test_violated_objective_is_reported_with_its_value_weighted_by_request_rate(reports):
     page = reports.tick(TOKEN_SLO, [server("a", ttft=4.0, rate=3.0), server("b", ttft=2.0, rate=1.0)])
-    assert page["standing"]["text"] == "p95 TTFT is 3.5 s, 1.75 x the SLO (2 s)"
-    assert page["past"]["slo_ttft"] == [3.5]
+    assert page["standing"]["text"] == "estimated p95 TTFT 3.64 s, target 2 s: violated"
+    assert page["past"]["slo_ttft"] == [3.6446]
     assert page["past"]["instances"]["a"]["slo_ttft"] == [4.0]
     assert reports.series("trimtab_slo_violated", "objective") == {"ttft": 1, "itl": 0}
-    assert reports.series("trimtab_slo_measured_seconds", "objective") == {"ttft": 3.5, "itl": 0.02}
+    assert reports.series("trimtab_slo_measured_seconds", "objective") == {
+        "ttft": pytest.approx(3.64, abs=0.01),
+        "itl": 0.02,
+    }
     assert reports.series("trimtab_ttft_seconds", "instance") == {"a": 4.0, "b": 2.0}
     assert reports.series("trimtab_itl_seconds", "instance") == {"a": 0.02, "b": 0.02}
 
@@ -117,8 +120,8 @@ def test_objective_that_only_one_server_reports_can_violate_the_slo(reports):
 
 
 def test_mean_latency_is_not_labelled_as_a_quantile(reports):
-    page = reports.tick({"latency": "5s"}, [server("a", latencyQuantile=None)], "fastapi")
-    assert [objective["summary"] for objective in page["slo"]["objectives"]] == ["mean latency 3.5 s, target 5 s: met"]
+    page = reports.tick({"latency": "15s"}, [server("a", latencyQuantile=None)], "fastapi")
+    assert [objective["summary"] for objective in page["slo"]["objectives"]] == ["mean latency 3.5 s, target 15 s: met"]
 
 
 def test_chart_history_keeps_each_objective_apart_when_the_policy_changes(reports):

@@ -44,9 +44,7 @@ _BUCKET_LABELS = frozenset({"le", "vmrange"})
 
 
 def fleet_queries_for(policy: LoadPolicy, instance_queries: Iterable[SignalQuery]) -> tuple[SignalQuery, ...]:
-    """Derive fleet-wide queries from the per-instance ones, for the latency targets of a policy with `scaling`."""
-    if policy.spec.scaling is None:
-        return ()
+    """Derive fleet-wide queries from the per-instance ones, for a policy's latency targets."""
     slo = policy.spec.slo
     wanted = set(slo.tokens)
     if slo.latency_applies or slo.assumes_token_targets:  # the servers may turn out to have no token latencies

@@ -11,6 +11,7 @@ from lab.simulations.records import store
 from lab.simulations.report import Cell, Report
 from lab.simulations.runner import CONTROLLER_PATH, is_single_scene, make_parser, run_all, select_seeds
 from lab.simulations.scaling.crossed.player import Outcome, play
+from lab.simulations.scaling.crossed.reports import Finding
 from lab.simulations.scaling.crossed.scenes import ADDED_KINDS, CrossedScene, draw_added_scene, draw_scene
 
 LIMITS = {
@@ -18,6 +19,7 @@ LIMITS = {
     "without_dependency_%": ("stuck or runaway, in % of the scenes without a dependency", 8.0),
     "either_%": ("stuck or runaway, in % of all scenes", 16.0),
     "calm_hours": ("calm scenes: replica-hours against the need", 1.15),
+    "false_verdicts_%": ("periods of five minutes with a false verdict on the SLO, in %", 5.0),
 }
 """For a column of the table, the name of its check and its highest value."""
 GOAL_PERCENT = 5.0
@@ -80,6 +82,7 @@ def summarize(outcomes: Sequence[Outcome]) -> dict[str, Cell]:
     verdicts = [each.verdict for each in outcomes]
     without_dependency = [each.verdict for each in outcomes if not each.scene.has_dependency]
     calm_ratios = [each.verdict.hours_ratio for each in outcomes if each.scene.is_calm]
+    findings = [finding for each in outcomes for finding in each.findings]
     return {
         "count": len(verdicts),
         "stuck_%": _percent([each.is_stuck for each in verdicts]),
@@ -92,6 +95,8 @@ def summarize(outcomes: Sequence[Outcome]) -> dict[str, Cell]:
         "hours": fmean(each.hours_ratio for each in verdicts),
         "calm_hours": fmean(calm_ratios) if calm_ratios else None,
         "peak": max(each.peak_ratio for each in verdicts),
+        "false_verdicts_%": _percent([each not in (Finding.RIGHT, Finding.UNKNOWN) for each in findings]),
+        "unknown_verdicts_%": _percent([each is Finding.UNKNOWN for each in findings]),
     }
 
 

@@ -32,6 +32,7 @@ class Tick(NamedTuple):
     lost_pods: int
     requests: int
     late_requests: int
+    slo_status: str = ""
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from math import inf
 
 from lab.simulations.scaling.crossed.controllers import Controller, GatewayController, QueueController
 from lab.simulations.scaling.crossed.judge import Tick, Verdict, judge
+from lab.simulations.scaling.crossed.reports import Finding, compare_periods
 from lab.simulations.scaling.crossed.scenes import SCENE_SECONDS, CrossedScene, Trouble, Wait
 from lab.simulations.scaling.crossed.services import TroubledGateway, TroubledQueue, TroubledScrapes, TroubledService
 from lab.simulations.scaling.profiles import WORK_UNITS, gpu_web_server
@@ -16,6 +17,7 @@ from lab.simulations.scaling.scrapes import Fault
 from lab.simulations.scaling.service import Observation
 from trimtab_controller.hpa_model.replica_calculator import Metric, Read
 from trimtab_controller.model.plan import Plan
+from trimtab_controller.model.slo_status import slo_status
 
 MAX_REPLICAS = 40
 SLO_REQUESTS = 4.0
@@ -32,16 +34,18 @@ SUMMARY_TICKS = 12
 
 @dataclass(frozen=True)
 class Outcome:
-    """A scene's verdict, and its replicas in each tick."""
+    """A scene's verdict, its replicas in each tick, and how right its reports were in each period."""
 
     scene: CrossedScene
     verdict: Verdict
     replicas: list[int]
+    findings: tuple[Finding, ...] = ()
 
     def describe(self) -> str:
         """Return the scene's line in a report."""
         verdict = self.verdict
         flags = {"STUCK": verdict.is_stuck, "RUNAWAY": verdict.is_runaway, "overshoot": verdict.has_overshoot}
+        flags |= {str(each): each in self.findings for each in (Finding.FALSELY_MET, Finding.FALSELY_VIOLATED)}
         figures = (
             f"waited {verdict.waited_seconds:.0f} s, late {verdict.late_minutes:.0f} min, "
             f"hours {verdict.hours_ratio:.2f}, {self.replicas[SUMMARY_TICKS - 1 :: SUMMARY_TICKS]}"
@@ -58,7 +62,9 @@ def play(crossed: CrossedScene, trace: Callable[[str], None] | None = None) -> O
     def scale_and_record(observation: Observation) -> tuple[int, int, Metric, Read]:
         at = observation.at
         hpa_inputs = controller(observation)
-        tick = Tick(at, len(service.pods), service.count_lost_pods(at), service.requests, service.slo_violations(at))
+        status, _ = slo_status(None if controller.plan is None else controller.plan.level)
+        lost_pods = service.count_lost_pods(at)
+        tick = Tick(at, len(service.pods), lost_pods, service.requests, service.slo_violations(at), status)
         ticks.append(tick)
         if trace is not None and controller.plan is not None:
             for line in _describe_tick(tick, len(service.ready), controller.plan):
@@ -66,7 +72,7 @@ def play(crossed: CrossedScene, trace: Callable[[str], None] | None = None) -> O
         return hpa_inputs
 
     scene.run(scale_and_record, service=service)
-    return Outcome(crossed, judge(crossed, ticks), [tick.replicas for tick in ticks])
+    return Outcome(crossed, judge(crossed, ticks), [tick.replicas for tick in ticks], tuple(compare_periods(ticks)))
 
 
 def _build_scene(crossed: CrossedScene) -> Scene:
@@ -109,6 +115,7 @@ def _build_system(crossed: CrossedScene, scene: Scene) -> tuple[TroubledService,
 def _describe_tick(tick: Tick, ready: int, plan: Plan) -> Iterator[str]:
     changes = [change for change in plan.changes if not change.field.startswith("weight")]
     if changes or tick.at % TRACE_PERIOD_SECONDS == 0:
-        yield f"{tick.at:5.0f} s  {ready}/{tick.replicas} ready, {tick.late_requests} of {tick.requests} late"
+        clients = f"{tick.late_requests} of {tick.requests} late, SLO {tick.slo_status}"
+        yield f"{tick.at:5.0f} s  {ready}/{tick.replicas} ready, {clients}"
         yield from (f"         {each.field} {each.before} -> {each.after}: {each.reason}" for each in changes)
         yield from (f"         {each.field} held: {each.reason}" for each in plan.holds)

@@ -119,7 +119,7 @@ def test_last_limit_is_used_while_redis_is_unavailable():
 def test_limit_change_reason_includes_latency_and_slo():
     memory = remember(concurrency=ConcurrencyState(20, 4, slow_periods=1))
     plan, _ = decide(STATIC, snapshot(SLOW, queue=queue(3, 20), published=published(20)), memory)
-    assert plan.sentence() == "limit 20 -> 14 (p95 0.9 s is over the SLO 0.5 s)"
+    assert plan.sentence() == "limit 20 -> 14 (mean latency 0.9 s is over the SLO 0.5 s)"
 
 
 @pytest.mark.parametrize("has_counters", [False, True], ids=["at each tick", "each second"])
@@ -129,7 +129,7 @@ def test_hold_explains_why_the_limit_is_not_lowered_further(has_counters):
     plan, _ = decide(rules, snapshot(SLOW, published=published(4), queue=view), remember())
     assert plan.publish.limit == 4
     assert hold(plan, "limit").reason == (
-        "not below one request for each of 4 ready instances; p95 0.9 s is over the SLO 0.5 s"
+        "not below one request for each of 4 ready instances; mean latency 0.9 s is over the SLO 0.5 s"
     )
 
 
@@ -157,7 +157,7 @@ def test_a_limit_that_was_never_lowered_gets_no_advice_and_no_hold_without_an_sl
         return hold(decide(rules, snapshot(SLOW, published=published(4)), NOTHING)[0], "limit")
 
     assert held() is None
-    assert held(slo=SLO).reason.endswith("4 ready instances; p95 0.9 s is over the SLO 0.5 s")
+    assert held(slo=SLO).reason.endswith("4 ready instances; mean latency 0.9 s is over the SLO 0.5 s")
 
 
 BUSY = {"rules": ADAPTIVE, "count": 9, "queue": queue(50, 400)}

@@ -477,5 +477,5 @@ def test_a_floor_above_max_lifts_max_too(fields, rules, expected):
 def test_scale_up_at_the_policy_ceiling_is_reported_as_a_hold():
     plan, _ = tick(SLOW, remember(**PRESSED), hpa=hpa(6, 10))
     assert hold(plan, "minReplicas").reason.startswith(
-        "already at 6, the policy's maximum; p95 0.9 s is over the SLO 0.5 s"
+        "already at 6, the policy's maximum; mean latency 0.9 s is over the SLO 0.5 s"
     )

@@ -45,13 +45,13 @@ def test_templates_that_depend_on_the_instance_key_are_not_summed(template):
 @pytest.mark.parametrize(
     ("spec", "expected"),
     [
-        ({"slo": {"ttft": "2s"}}, set()),
+        ({"slo": {"ttft": "2s"}}, {"ttft"}),
         ({"slo": {"ttft": "2s"}, **SCALING}, {"ttft"}),
         ({"slo": {"itl": "50ms", "latency": "9s"}, **SCALING}, {"itl", "latencyQuantile"}),
         (SCALING, {"ttft", "itl", "latencyQuantile"}),
     ],
 )
-def test_only_the_targets_of_a_scaling_policy_are_queried(policy, spec, expected):
+def test_only_the_targets_of_a_policy_are_queried(policy, spec, expected):
     made = policy(signals={"preset": "vllm"}, **spec)
     queries = fleet_queries_for(made, signal_queries_for(made, load_preset("vllm")))
     assert {query.measurement for query in queries} == expected

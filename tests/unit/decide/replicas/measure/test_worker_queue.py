@@ -22,7 +22,6 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps
 from trimtab_controller.decide.replicas.measure.worker_queue import find_bottleneck
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.model.snapshot import Known
 from trimtab_controller.model.traffic import Traffic, TrafficTotals
 
@@ -162,24 +161,6 @@ def test_a_request_that_is_about_to_start_causes_no_hold():
 def test_clients_still_learn_of_a_backlog_that_replicas_cannot_drain():
     rules = demand_policy(4, concurrency={"perInstance": 1}, slo=SLO)
     assert hold_still(rules, 5000, 2, hpa=hpa(4, 4)).overload.reason.code is Code.RequestsWaiting
-
-
-@table(
-    ("depth", "readings", "note"),
-    {
-        "nothing waits": (0, {}, ""),
-        "the request queue": (576, {}, " (576 waiting in the request queue for about 72 s, which is not included)"),
-        "jobs": (0, {"jobs": queue(8)}, " (8 waiting in the job queue for about 1 s, which is not included)"),
-        "gateways": (
-            0,
-            {"traffic": Known(Traffic(waiting=4))},
-            " (4 waiting at the gateways for about 0.5 s, which is not included)",
-        ),
-    },
-)
-def test_the_report_names_each_wait_beside_the_latency(depth, readings, note):
-    report = slo_report(hold_still(one_slot(), depth, 4, ticks=1, **readings).level)
-    assert report["objectives"][0]["summary"] == f"mean latency 0.5 s, target 3 s: met{note}"
 
 
 @pytest.mark.parametrize(("admitted", "lacks_workers"), [(0, True), (2, False)])

@@ -1,0 +1,35 @@
+"""The recent readings from which the clients' waits and late requests follow."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class ClientReading:
+    """The requests that wait in one tick, and the totals until then. A total that falls has been reset.
+
+    Args:
+        waiting: the requests in the queues and at the gateways, without deferred ones.
+        dequeued: the attempts that the queue's workers have ended.
+        answered: like `late` and `refused`, a total of the gateways.
+    """
+
+    at: float
+    waiting: int = 0
+    dequeued: int = 0
+    answered: int = 0
+    late: int = 0
+    refused: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ClientHistory:
+    """The readings of the last rate window, oldest first.
+
+    Args:
+        stalled_since: since when requests have waited while none has finished; None if some do.
+    """
+
+    readings: tuple[ClientReading, ...] = ()
+    stalled_since: float | None = None
