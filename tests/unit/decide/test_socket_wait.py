@@ -99,7 +99,7 @@ def test_the_report_names_the_wait_in_the_sockets():
     assert report["status"] == "over"
     assert "a wait of 3.5 s in the servers' sockets" in report["explanation"]
     assert report["objectives"][0]["summary"] == (
-        "p95 latency 4 s, target 3 s: violated "
+        "estimated p95 latency 4 s, target 3 s: violated "
         "(includes a wait of 3.5 s in the servers' sockets, which their own timers miss)"
     )
 

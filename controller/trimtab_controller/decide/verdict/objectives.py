@@ -30,7 +30,7 @@ def judge_objectives(
     slo = spec.slo
     if service.metrics_problem is not None and not service.has_partial_answer:
         serving = ()
-    objectives = []
+    objectives: list[Objective] = []
     for objective in unmeasured_objectives(spec):
         if objective.name == ERRORS:
             continue
@@ -40,13 +40,13 @@ def judge_objectives(
         wait_seconds = socket_seconds + (delays.wait_seconds if includes_waits else 0.0)
         fleet_quantile = service.fleet_quantiles.get(SIGNALS_BY_OBJECTIVE[objective.name][0])
         judged = _judge_latency(objective, servers, fleet_quantile, wait_seconds, slo.quantile)
-        waits = (Wait(WaitPlace.SOCKET, socket_seconds),) if socket_seconds else ()
+        waits = [Wait(WaitPlace.SOCKET, socket_seconds)] if socket_seconds else []
         if includes_waits:
             judged = _apply_client_evidence(judged, level, delays, slo)
             waits += delays.waits
         elif not objectives and not slo.sets_latency_target:
-            waits += tuple(replace(wait, is_included=False) for wait in delays.waits)
-        objectives.append(replace(judged, waits=waits))
+            waits += [replace(wait, is_included=False) for wait in delays.waits]
+        objectives.append(replace(judged, waits=tuple(waits)))
     errors = rate_weighted_mean((member.facts.errors, member.facts.rate) for member in serving)
     if errors is not None or slo.sets(ERRORS):
         violated = None if errors is None else errors > slo.errors

@@ -11,7 +11,7 @@ from trimtab_controller.decide.instances import Member
 from trimtab_controller.model.client_history import ClientHistory, ClientReading
 from trimtab_controller.model.objective import Wait, WaitPlace
 from trimtab_controller.model.plan import AdmissionLevel
-from trimtab_controller.model.snapshot import ServiceSnapshot, Unknown, known
+from trimtab_controller.model.snapshot import Known, ServiceSnapshot, Unknown, known
 
 MIN_COVERED_SHARE = 0.8
 """The gateways have seen all requests if they count this share of the servers' rate, which is only an estimate."""
@@ -48,7 +48,7 @@ def measure_delays(
     """Return the clients' delays and the next history, which is None without a queue or a gateway."""
     sources = (service.queue, service.jobs, service.traffic, service.admission)
     is_readable = not any(isinstance(source, Unknown) for source in sources)
-    if not any(map(known, sources)):
+    if not any(isinstance(source, Known) and source.value is not None for source in sources):
         return ClientDelays(is_wait_known=is_readable), None
     waiting = _count_waiting(service, admission)
     latest = _take_reading(service, sum(waiting.values()))
