@@ -190,7 +190,7 @@ def ticked(history, rules, *, seconds=(0.1, 0.1), ticks=3, weights=None, **seen)
     ("seen", "first"),
     [
         pytest.param({}, "No problems. The SLO is met.", id="well"),
-        pytest.param({"seconds": (2.0, 2.1)}, "SLO violated.*p95 2.05 s is over the SLO 0.5 s", id="all over"),
+        pytest.param({"seconds": (2.0, 2.1)}, "SLO violated.*latency 2.*target 0.5 s: violated", id="all over"),
         pytest.param({"seconds": (), "metrics_problem": "no answer"}, "SLO not measured.*no answer", id="no data"),
         pytest.param({"seconds": (), "scale": Known(ScaleView(0, 0))}, "Scaled to zero.*no replica runs", id="asleep"),
     ],
@@ -252,7 +252,7 @@ def test_the_demand_calculation_is_shown(history, url, tmp_path):
 def test_only_the_violated_objective_is_marked(history, url, tmp_path, place):
     text = text_of(llm_page(history, url, tmp_path, place, {"ttft": "2s", "latency": "10s"}, ttft=3.0))
     assert "p95 TTFT 3.00 s violated target 2.00 s p95 latency 4.20 s target 10 s" in text
-    assert "p95 TTFT is 3 s, 1.5 x the SLO (2 s)" in text
+    assert "p95 TTFT 3 s, target 2 s: violated" in text
 
 
 @BOTH_PAGES
