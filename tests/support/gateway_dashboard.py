@@ -12,6 +12,7 @@ from lab.clock import VirtualEventLoop
 from trimtab_gateway.metrics.collector import serve_metrics
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.reasons import WaitedFor
+from trimtab_gateway.request.traffic import JOB
 from trimtab_gateway.services.outcomes import Facts
 
 
@@ -52,6 +53,12 @@ class Dashboard(Pools):
         answer(facts.assignment, status)
         request.model = model
         service.outcomes.record(request, facts, now)
+
+    def attempt_job(self, service, status):
+        """Run one attempt of a stored job."""
+        request = Request({":method": "POST", ":path": "/predict"}, has_body=True)
+        request.traffic = JOB
+        answer(service.scheduler.assign(request, {}), status)
 
     def while_running(self, read, *arguments, **options):
         return self.loop.run_until_complete(asyncio.to_thread(read, *arguments, **options))

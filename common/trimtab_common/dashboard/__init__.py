@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from importlib.resources import files
+from pathlib import PurePath
 
 CONTENT_TYPES = {
     "": "text/html; charset=utf-8",
@@ -16,9 +17,14 @@ SHARED_FILES = {"page.css": ["page.css"], "page.js": ["page.js", "idiomorph/idio
 
 
 def read_page_file(package: str, name: str) -> bytes:
-    """Return one of `CONTENT_TYPES` from a package's `page` folder. Styles and scripts start with the shared part."""
+    """Return one of `CONTENT_TYPES` from a package's `page` folder.
+
+    A style sheet or script is joined from the shared files, the folder's other files of its type, and the named one.
+    """
     folder = files(package) / "page"
     if not name:
         return (folder / "page.html").read_bytes()
-    parts = [*(files(__name__) / shared for shared in SHARED_FILES[name]), folder / name]
+    suffix = PurePath(name).suffix
+    helpers = sorted(file.name for file in folder.iterdir() if file.name.endswith(suffix) and file.name != name)
+    parts = [*(files(__name__) / shared for shared in SHARED_FILES[name]), *(folder / own for own in (*helpers, name))]
     return b"\n".join(part.read_bytes() for part in parts)

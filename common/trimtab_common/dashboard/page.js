@@ -105,7 +105,7 @@ function throughput({ throughput_per_second: perSecond, throughput_is_estimate: 
   return `${isEstimate ? "about " : ""}${jobs.toLocaleString("en", digits)}/${unit}`;
 }
 // waitingJobs: by policy, the running jobs that this gateway holds until a slot is free.
-function queuesPanel({ queues, problem }, namesPolicies, waitingJobs = {}) {
+function queuesPanel({ queues, problem, failures_command: failuresCommand = "trimtab queue --failed" }, namesPolicies, waitingJobs = {}) {
   if (!queues.length && !problem) return null;
   const whole = (value) => value.toLocaleString("en");
   const backlog = (queue) => {
@@ -124,7 +124,7 @@ function queuesPanel({ queues, problem }, namesPolicies, waitingJobs = {}) {
     h("span", { class: failed(queue) > 0 && "bad" }, whole(failed(queue))), ...otherStates.map((state) => (known(queue.jobs[state]) ? whole(queue.jobs[state]) : "–"))]);
   const heads = [["queue"], ...["queued", "running", "throughput", "time left", "failed", ...otherStates].map((head) => [head, "n"])];
   const pauses = queues.flatMap((queue) => [queue.pause_reason && `${name(queue)} is paused: ${queue.pause_reason}`, queue.outage && `${name(queue)} has an outage: ${queue.outage}`]).filter(Boolean);
-  const commands = new Set(queues.filter(failed).map((queue) => `trimtab queue ${queue.queue === "http_jobs" ? "--failed" : "--dead-letters"}`));
+  const commands = new Set(queues.filter(failed).map((queue) => (queue.queue === "http_jobs" ? failuresCommand : "trimtab queue --dead-letters")));
   return h("section", { class: "panel" }, h("h2", {}, "Job queues"),
     pauses.length ? h("ul", { class: "notes" }, pauses.map((text) => h("li", {}, text))) : null,
     problem ? h("p", { class: "bad" }, `The queues cannot be read: ${problem}`) : table(heads, rows, "job-queues", queues.map((queue) => `${queue.policy}/${queue.queue}`)),

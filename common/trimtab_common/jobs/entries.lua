@@ -1,6 +1,7 @@
 -- The start of both scripts of the index. KEYS[1] is the queue's prefix, and ARGV[1] the verb.
 --   index:entries       hash: id -> `state created_us kept_until_s owner`, a line feed, and an ended job's summary
 --   index:STATE:SCOPE   sorted set of cursors, which are `created_us` and the id. SCOPE: all, tenant=NAME or batch=ID
+--   index:last_failed   sorted set: the ids of the latest failures, by the time of their end
 --   index:owners        set of the tenants that have had a job
 --   index:progress      hash: how many `arrivals` (with requeues) the index has seen, and how many of each final state
 -- A running job is indexed as queued, so that starting it costs no write.

@@ -128,6 +128,11 @@ class JobIndex:
             rows += [Row(*each, summarize(status)) for each, status in zip(unknown, statuses, strict=True) if status]
         return rows
 
+    async def read_last_failed(self, count: int) -> list[Row]:
+        """Return up to `count` of the jobs that have failed last, in no order."""
+        ids = await self._redis.zrevrange(f"{self._prefix}:index:last_failed", 0, count - 1)
+        return [row for row in await self.read_rows(each.decode() for each in ids) if row.summary.status == "failed"]
+
     async def find(self, token: str, owners: Iterable[str] | None) -> dict[str, str]:
         """Return the owner of each job with this token, by its id. Naming the likely owners saves looking at all."""
         return {job_id.decode(): owner.decode() for job_id, owner in await self._read("find", token, *(owners or ()))}

@@ -146,6 +146,18 @@ class JobOperations:
             before = candidates[-1][0]
         return Page(rows, _encode_cursor(before))
 
+    async def read_recent_failures(self, limit: int) -> list[tuple[str, Row]]:
+        """Return up to `limit` failed jobs, the latest end first.
+
+        The index knows the order of only some ends, so the failures that were submitted last are candidates too.
+        """
+        rows, next_cursor = await self.read_page(JobFilter(states=("failed",)), limit)
+        if next_cursor is not None:
+            for policy, index in self._indexes.items():
+                rows += [(policy, row) for row in await index.read_last_failed(limit) if self._covers(row.owner, None)]
+        by_job = {JobRef(policy, row.queue_id): (policy, row) for policy, row in rows}
+        return sorted(by_job.values(), key=_order_of_end, reverse=True)[:limit]
+
     async def _find_sources(self, selection: JobFilter) -> list[tuple[str, str]]:
         """Return the policies and scopes of the index that hold the selected jobs, and only those of the caller."""
         policies = self.select_policies(selection.service)
@@ -218,6 +230,12 @@ class JobOperations:
                 changed += await calls[action](group)
                 await index.refresh(each for each in group if not batch_of(each))  # a batch records its own lines
         return changed
+
+
+def _order_of_end(job: tuple[str, Row]) -> tuple[float, str]:
+    """Return a key that sorts jobs by their end, and then by their submission."""
+    _, row = job
+    return row.summary.finished_at or 0.0, row.cursor
 
 
 def _group(jobs: Iterable[JobRef]) -> dict[str, list[str]]:

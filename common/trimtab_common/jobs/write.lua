@@ -2,6 +2,11 @@
 
 call('SREM', index .. 'owners', '\n') -- after a write that needs no memory, Redis allows all others at maxmemory
 
+-- The failures that are indexed by their end. With more, the list stays in order after more retries and erasures.
+local MAX_LAST_FAILED = 100
+local FINISHED_AT = '^' .. string.rep('[^,]*,', 5) .. '([%d.]+),' -- in a summary
+local last_failed = index .. 'last_failed'
+
 local batched = {ZREM = {}, ZADD = {}, HSET = {}, SADD = {}} -- one command for each key is much cheaper than one a job
 local arrivals, outcomes = 0, {}
 
@@ -16,6 +21,7 @@ local function unlist(id, entry)
   for _, scope in ipairs(scopes_of(id, entry)) do
     defer('ZREM', index .. entry.state .. ':' .. scope, entry.created .. id)
   end
+  if entry.state == 'failed' then defer('ZREM', last_failed, id) end
 end
 
 local function remove(id, entry)
@@ -32,6 +38,7 @@ local function store(id, entry, state, kept_until, summary)
       defer('ZADD', index .. state .. ':' .. scope, '0', entry.created .. id)
     end
   end
+  if state == 'failed' then defer('ZADD', last_failed, string.match(summary, FINISHED_AT) or now_s, id) end
   local head = table.concat({state, entry.created, kept_until, entry.owner}, ' ')
   defer('HSET', index .. 'entries', id, head .. '\n' .. summary)
 end
@@ -98,6 +105,7 @@ local reply = verbs[ARGV[1]]()
 for command, keys in pairs(batched) do
   for key, arguments in pairs(keys) do call(command, key, unpack(arguments)) end
 end
+if batched.ZADD[last_failed] then call('ZREMRANGEBYRANK', last_failed, 0, -MAX_LAST_FAILED - 1) end
 if arrivals > 0 then call('HINCRBY', index .. 'progress', 'arrivals', arrivals) end
 for state, count in pairs(outcomes) do call('HINCRBY', index .. 'progress', state, count) end
 return reply

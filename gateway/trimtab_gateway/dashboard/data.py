@@ -27,6 +27,7 @@ from trimtab_gateway.dashboard.traffic import (
     TrafficSummary,
     measure_traffic,
     read_work,
+    subtract_counts,
 )
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
@@ -98,6 +99,7 @@ class DashboardData:
             engines={engine: read_work(engine) for server in totals for engine in server.engines},
             refused=self._refused(service),
             failures=service.scheduler.metrics.failures.copy(),
+            job_failures=service.scheduler.metrics.job_failures.copy(),
             wait_seconds=service.hold_queue.counters.wait_seconds.copy(),
             ttft_seconds=service.scheduler.metrics.ttft_seconds.copy(),
             latency=_read_latency(service),
@@ -142,7 +144,9 @@ class DashboardData:
                 "slo": _describe_slo(service.hold_queue.terms.stated_rules),
                 "problems": service.describe()[1],
                 "queue": _describe_queue(service.hold_queue, counted),
-                "failures": counted.failures,
+                "sent": counted.client_requests,
+                "failures": subtract_counts(counted.failures, counted.job_failures),
+                "job_attempts": {"sent": counted.job_attempts, "failures": counted.job_failures},
                 "requests": describe_requests(service.outcomes, pool.models.cards(), self._clock),
                 "servers": servers,
                 "role": _find_role(service),

@@ -9,9 +9,6 @@ from trimtab_gateway.dashboard.recent_requests import describe_requests
 from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.services.directory import Directory
 
-MAX_TENANT_ROWS = 50
-"""Bounds the size of each refresh of the dashboard."""
-
 
 def is_unidentified(server: Server) -> bool:
     """Return whether a listed server has never answered, so that it is in its service only for want of another."""
@@ -21,14 +18,14 @@ def is_unidentified(server: Server) -> bool:
 
 
 def describe_fleet(directory: Directory) -> dict[str, Any]:
-    """Describe the servers without a known model, the requests without a service, and the busiest tenants."""
+    """Describe the servers without a known model, the requests without a service, and the tenants, busiest first."""
     servers = (server for service in directory.all_services for server in service.pool.members.by_endpoint.values())
     usage: dict[str, Counter[str]] = defaultdict(Counter)
     for (_, tenant, token_type), count in directory.usage.tokens.items():
         usage[tenant][token_type] += count
     for (_, tenant), count in directory.usage.unmetered.items():
         usage[tenant]["unmetered"] += count
-    tenants = sorted(usage.items(), key=lambda item: -item[1].total())[:MAX_TENANT_ROWS]
+    tenants = sorted(usage.items(), key=lambda item: -item[1].total())
     return {
         "unidentified": [
             {"endpoint": server.endpoint, "probe_error": server.health.probe_error}

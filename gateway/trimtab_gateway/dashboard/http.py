@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 from trimtab_common.dashboard import CONTENT_TYPES, read_page_file
 from trimtab_common.dashboard.server import METHOD_NOT_ALLOWED, Limits, Request, Response, Server, encode_json
 from trimtab_gateway.dashboard.jobs import hide_ids, hide_other_tenants
-from trimtab_gateway.dashboard.recent_requests import keep_own_requests
+from trimtab_gateway.dashboard.tenants import select_tenants
 from trimtab_gateway.grpc.listener import bind_sockets
 from trimtab_gateway.request.operators import Operators
 
@@ -76,7 +76,7 @@ class HttpServer(Server):
 
     def _redact(self, document: Mapping[str, Any], request: Request) -> Mapping[str, Any]:
         """Remove what a viewer may not know about the requests and the jobs."""
-        visible = hide_other_tenants(keep_own_requests(document, request.headers), request.headers)
+        visible = hide_other_tenants(select_tenants(document, request.headers), request.headers)
         return visible if self._operators.includes(request.headers, request.peer_ip) else hide_ids(visible)
 
     def _scrape(self, request: Request) -> Response:

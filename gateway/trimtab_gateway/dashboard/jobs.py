@@ -18,6 +18,8 @@ HISTORY_POINTS = 360
 """The points of the chart. When they are used up, every second one is dropped, so that it covers twice the time."""
 MAX_POINT_SECONDS = 1024.0
 """The coarsest step, with which the chart covers four days. A longer one hides short backlogs."""
+TENANT_FAILURES_CALL = "GET /trimtab/jobs?status=failed"
+"""How a tenant lists its failed jobs. It cannot run `trimtab queue`, which needs the gateway's Redis."""
 
 
 class JobFigures:
@@ -67,7 +69,7 @@ def hide_other_tenants(document: Mapping[str, Any], headers: Mapping[str, str]) 
         return document
     owners = {headers[TENANT_HEADER]} if ACCESS_HEADER in headers else {headers[TENANT_HEADER], "", None}
     visible = {name: [row for row in jobs[name] if row["tenant"] in owners] for name in ("failures", "batches")}
-    return {**document, "jobs": {**jobs, **visible}}
+    return {**document, "jobs": {**jobs, **visible, "failures_command": TENANT_FAILURES_CALL}}
 
 
 def hide_ids(document: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from operator import sub
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from trimtab.balancer.shared_state import BYTES_PER_TOKEN
 from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
@@ -14,6 +14,8 @@ from trimtab_gateway.pool.server import Engine, Server
 from trimtab_gateway.scheduling.metrics import NO_REQUESTS, RESPONSE_SECONDS_BUCKETS, Failure, Histogram, ServerMetrics
 
 QUANTILE = 0.95
+
+K = TypeVar("K")
 
 
 class EngineWork(NamedTuple):
@@ -53,6 +55,7 @@ class Sample:
     ttft_seconds: Histogram = field(default_factory=lambda: Histogram(RESPONSE_SECONDS_BUCKETS))
     model_loads: Mapping[Server, ModelLoads] = field(default_factory=dict)
     latency: Latency | None = None
+    job_failures: Mapping[Failure, int] = field(default_factory=dict)
 
     def since(self, earlier: Sample) -> Sample:
         """Return what has been counted since an earlier sample, for the servers that are still there."""
@@ -62,8 +65,8 @@ class Sample:
                 engine: EngineWork(*map(sub, total, earlier.engines.get(engine, EngineWork())))
                 for engine, total in self.engines.items()
             },
-            {reason: count - earlier.refused.get(reason, 0) for reason, count in self.refused.items()},
-            {failure: count - earlier.failures.get(failure, 0) for failure, count in self.failures.items()},
+            subtract_counts(self.refused, earlier.refused),
+            subtract_counts(self.failures, earlier.failures),
             self.wait_seconds.since(earlier.wait_seconds),
             self.ttft_seconds.since(earlier.ttft_seconds),
             {
@@ -71,7 +74,18 @@ class Sample:
                 for server, total in self.model_loads.items()
             },
             self.latency.since(earlier.latency) if self.latency else None,
+            subtract_counts(self.job_failures, earlier.job_failures),
         )
+
+    @property
+    def job_attempts(self) -> int:
+        """How often a stored job was sent to a server."""
+        return sum(metrics.job_attempts for metrics in self.servers.values())
+
+    @property
+    def client_requests(self) -> int:
+        """How often any other request was."""
+        return sum(metrics.requests for metrics in self.servers.values()) - self.job_attempts
 
     def latency_seconds(self) -> Histogram:
         """Return the times that clients saw, or those of the servers if the service has no clients of its own."""
@@ -98,6 +112,12 @@ class TrafficSummary(NamedTuple):
     latency_seconds: float | None = None
     wait_seconds: float | None = None
     server_seconds: float | None = None
+    job_attempts_per_second: float | None = None
+
+
+def subtract_counts(counts: Mapping[K, int], part: Mapping[K, int]) -> dict[K, int]:
+    """Return the counts without a part of them. Unlike a `Counter`, it keeps those that become 0."""
+    return {key: count - part.get(key, 0) for key, count in counts.items()}
 
 
 def read_work(engine: Engine) -> EngineWork:
@@ -114,7 +134,8 @@ def measure_traffic(counted: Sample, seconds: float) -> TrafficSummary:
     reported = counted.reported_work()
     work = EngineWork(*map(sum, zip(*reported, strict=True)))
     return TrafficSummary(
-        requests_per_second=sum(metrics.requests for metrics in counted.servers.values()) / seconds,
+        requests_per_second=counted.client_requests / seconds,
+        job_attempts_per_second=counted.job_attempts / seconds,
         refused_per_second=sum(counted.refused.values()) / seconds,
         output_tokens_per_second=work.output_tokens / seconds if reported else None,
         ttft_seconds=counted.ttft_seconds.quantile(QUANTILE),

@@ -82,6 +82,8 @@ function envoy_on_request(request)
   if not has_run then grant, subject = 'admin', 'This request' end
   if not grant then return end
   local message = subject .. ' needs the grant `' .. grant .. '` in the key file, which this API key lacks.'
-  local headers = { [':status'] = '403', ['content-type'] = 'application/json', ['access-control-allow-origin'] = '*' }
+  -- A browser asks for another password only after 401. After 403, it keeps sending the same one.
+  local status = request:streamInfo():dynamicMetadata():get('trimtab.key') and '401' or '403'
+  local headers = { [':status'] = status, ['content-type'] = 'application/json', ['access-control-allow-origin'] = '*' }
   request:respond(headers, REFUSAL:format(message))
 end

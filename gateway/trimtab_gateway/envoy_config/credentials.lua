@@ -28,6 +28,7 @@ local function authorization_key(request)
   if scheme == 'bearer' then return value end
   -- A browser also sends a saved password with other sites' requests, so it counts only on read-only routes.
   if scheme == 'basic' and request:metadata():get('accepts_password') then
+    request:streamInfo():dynamicMetadata():set('trimtab.key', 'is_password', true)
     return decode_base64(value):match('^[^:]*:(%g+)$')
   end
 end

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Iterable
 from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
 from redis import RedisError
@@ -13,6 +15,7 @@ from trimtab.contract import JOBS_QUEUE
 from trimtab.errors import QueueError
 from trimtab_common.jobs.operations import JobFilter, JobOperations
 from trimtab_common.queue_summary import QueueMeter
+from trimtab_common.settings import Settings
 from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.options import JobOptions
@@ -20,7 +23,7 @@ from trimtab_gateway.jobs.storage.orphans import Orphans
 from trimtab_gateway.jobs.storage.store import Storage
 
 MAX_FAILURES = 10
-"""The failed jobs on the dashboard. More would push the services off the screen."""
+"""The failed jobs on the dashboard. More make each reading slower."""
 
 log = logging.getLogger("gateway")
 
@@ -74,8 +77,7 @@ class JobMonitor:
                 summary = self._meter.summarize(policy, JOBS_QUEUE, seen, await index.count_ended())
                 queues.append({**asdict(summary), "outcomes": await index.count_outcomes()})
         operations = JobOperations(indexes, indexes if self._options.is_standalone else (), self._owners)
-        page = await operations.read_page(JobFilter(states=("failed",)), MAX_FAILURES)
-        failures = [operations.describe(*row) for row in page.rows]
+        failures = [operations.describe(*row) for row in await operations.read_recent_failures(MAX_FAILURES)]
         for job in failures:
             if job["tenant"] and not self._options.is_standalone:  # any pod can read this, and errors quote inputs
                 job["error"] = f"status {job['status_code']}" if job["status_code"] else "no response"
@@ -84,6 +86,17 @@ class JobMonitor:
         return {
             "queues": queues,
             "failures": failures,
+            "failures_command": _build_failures_command(self._options),
             "batches": [batch for batch in batches if self._owners is None or not batch["tenant"]],
             "storage": {**asdict(usage), "full_reason": usage.full_reason},
         }
+
+
+def _build_failures_command(options: JobOptions) -> str:
+    """Return the command that lists all failed jobs. A Redis URL may hold a password, so it has a placeholder."""
+    command = ["trimtab", "queue", "--failed"]
+    if options.state_dir:
+        command += ["--state-dir", str(Path(options.state_dir).absolute())]
+    elif options.settings.redis_url != Settings().redis_url:
+        command += ["--redis-url", "URL"]
+    return shlex.join(command)

@@ -159,7 +159,7 @@ class Assignment:
             engine.state.record_sent(self._sent, shows_start=shows_start)
         self.ticket = server.pool.state.open_ticket(engine.stats, prompt, now)
         self._server_metrics = metrics_of(server)
-        self._server_metrics.count_request(self.ticket)
+        self._server_metrics.count_request(self.ticket, self._request.traffic)
 
     def on_response(self, status: int, served_by: str, attempts: int, *, follows_failure: bool = False) -> None:
         """Record the response's status and any retry, and move the request if a different server has answered.
@@ -171,11 +171,11 @@ class Assignment:
         chosen = self._server
         self.status = self.outcome = status
         if attempts > 1:
-            self._metrics.failures[Failure.RETRIED] += 1
+            self._metrics.count_failure(Failure.RETRIED, self._request.traffic)
             if self.may_retry:
                 chosen.pool.state.retry_budget.withdraw()
         if status >= http_status.BAD_REQUEST:
-            self._metrics.failures[failure_of(status)] += 1
+            self._metrics.count_failure(failure_of(status), self._request.traffic)
             warn_of_refused_host(chosen, status)
         may_be_loading = status >= http_status.BAD_REQUEST and chosen.profile.ready is not None
         if attempts > 1 or not status or may_be_loading or status >= http_status.INTERNAL_SERVER_ERROR:
@@ -348,7 +348,7 @@ class Assignment:
     def on_stream_failure(self, status: int, failure: Failure) -> None:
         """Record `status` as the outcome of a response that failed after its headers reported success."""
         if self.status and (self.ticket.open or not self._classification.is_inference):
-            self._metrics.failures[failure] += 1
+            self._metrics.count_failure(failure, self._request.traffic)
             self.outcome = status
             self.failure = failure
             self.ticket.release_with_status(status)
@@ -359,7 +359,7 @@ class Assignment:
     def on_unanswered(self) -> None:
         """Record that the client left before the first byte of the response's body."""
         if self.ticket.open:
-            self._metrics.failures[Failure.UNANSWERED] += 1
+            self._metrics.count_failure(Failure.UNANSWERED, self._request.traffic)
             self.failure = Failure.UNANSWERED
             self._server.pool.state.release_unanswered(self.ticket)
             if self._server.stats.last_success_at < self.ticket.started:

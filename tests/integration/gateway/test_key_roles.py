@@ -6,8 +6,9 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+import requests
 from integration.gateway.model_fleet import Fleet, Handler
-from support.eventually import eventually
+from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import JobClient, error_of, jsonl
 
 from lab.clients.key_roles import GATEWAY_REFUSALS, call, hung_picker, spellings
@@ -85,6 +86,12 @@ def mixed(tmp_path_factory):
 def test_a_key_may_do_what_its_grants_say(mixed, name, request_line, headers, status):
     body = {"model": "base-a"} if request_line == CHAT else None
     assert call(mixed, key(name), request_line, body, headers).status == status
+
+
+def test_a_browser_is_asked_for_another_password_after_an_applications_key(mixed):
+    response = requests.get(f"{mixed.url}/trimtab/", auth=("", key("app")), timeout=PATIENCE_SECONDS)
+    assert (response.status_code, response.headers["www-authenticate"]) == (401, 'Basic realm="Trimtab"')
+    assert "needs the grant `metrics`" in response.json()["error"]["message"]
 
 
 def test_a_server_gets_the_plain_tenant_and_no_priority_of_its_own(mixed):

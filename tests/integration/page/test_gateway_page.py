@@ -29,8 +29,8 @@ def gateway(clock):
 
 @pytest.fixture
 def render(gateway, tmp_path):
-    def render(*, expects_errors=False, **options):
-        page, console = gateway.while_running(shown, f"{gateway.url}/trimtab", tmp_path, **options)
+    def render(fragment="", *, expects_errors=False, **options):
+        page, console = gateway.while_running(shown, f"{gateway.url}/trimtab{fragment}", tmp_path, **options)
         assert expects_errors or console == []
         return page
 
@@ -126,9 +126,10 @@ def test_an_idle_fleet_shows_its_roles_and_nothing_red(gateway, render):
     page = render()
     assert "models/d decode role" in text_of(page)
     assert "models/p prefill role" in text_of(page)
-    assert page.count("No bottleneck") == 2
-    assert f"Output tokens per second {MISSING} No engine has reported" in text_of(page)
-    assert red_texts(page) == []
+    decode_page = render("#/models/d")
+    assert "No bottleneck" in decode_page
+    assert f"Output tokens per second {MISSING} No engine has reported" in text_of(decode_page)
+    assert red_texts(page + decode_page) == []
 
 
 @pytest.mark.parametrize("has_slo", [True, False])

@@ -1,12 +1,14 @@
 """Both dashboards show the figures of `trimtab queue`, rendered in Chromium from a real Redis."""
 
 import re
+import shlex
 import sys
 from contextlib import ExitStack
 
 import pytest
 import requests
 from support.browser import shown, text_of
+from support.daemon import trimtab
 from support.eventually import eventually
 from support.job_server import JobClient, JobServer, jsonl
 from support.redis_lab import RedisServer
@@ -85,9 +87,15 @@ def test_gateway_shows_the_backlog_batches_and_a_servers_error_as_text(tmp_path)
         batch = client.call("POST", "/v1/batches", json=settings).json()
         eventually(lambda: 'status="queued"} 3.0' in client.call("GET", "/metrics").text)
         page, console = shown(f"{gateway.url}/trimtab/", tmp_path / "browser", virtual_ms=1500)
+        _program, *arguments = shlex.split(re.search("<code>(.*?)</code>", page)[1])
+        assert arguments == ["queue", "--failed", "--state-dir", str(tmp_path)]
+        assert "422" in trimtab(*arguments).stdout
     assert console == []
     assert "<img" not in page
     assert "is paused: &lt;img" in page
     assert "&lt;img" in page.partition("Recent failures")[2]
     assert "3 queued" in page.partition("Backlog of")[2]
     assert batch["id"] in page
+    assert "jobs queued 3 jobs running 0 jobs succeeded 0 jobs failed 1 job attempts 1" in text_of(page)
+    assert "requests 0 in the last" in text_of(page)
+    assert "No request has succeeded" not in page

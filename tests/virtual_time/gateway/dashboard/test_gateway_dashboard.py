@@ -5,6 +5,7 @@ from urllib.parse import urlsplit
 
 import pytest
 import requests
+from support.admission_fleet import Fleet
 from support.eventually import PATIENCE_SECONDS
 from support.gateway_dashboard import running_dashboard
 from support.gateway_pools import MODEL, answer, endpoint, number_of
@@ -233,12 +234,42 @@ def test_a_wait_in_the_gateway_violates_the_latency_target(gateway):
 
 
 @pytest.mark.parametrize(("role", "tenants"), [({}, {"red"}), ({"x-trimtab-admin": "true"}, {"red", "Red", "blue"})])
-def test_only_an_administrator_sees_the_requests_of_other_tenants(gateway, role, tenants):
+def test_only_an_administrator_sees_the_requests_and_usage_of_other_tenants(gateway, role, tenants):
     service = gateway.add("web", [1])
     gateway.directory.unrouted_outcomes = service.outcomes
     for tenant in ("red", "Red", "blue"):
         for status in (200, 400):
             gateway.end_request(service, "/generate", status=status, tenant=tenant)
+        gateway.directory.usage.record(service.policy, tenant, {"input": 1})
     document = gateway.request("/trimtab/services", headers={"x-trimtab-tenant": "red", **role}).json()
-    lists = [*document["services"][0]["requests"].values(), document["unrouted_requests"]]
-    assert [{row["tenant"] for row in rows} for rows in lists] == [tenants] * 3
+    lists = [*document["services"][0]["requests"].values(), document["unrouted_requests"], document["tenants"]]
+    assert [{row["tenant"] for row in rows} for rows in lists] == [tenants] * 4
+
+
+def test_a_tenant_sees_its_usage_although_it_is_not_among_the_busiest(gateway):
+    for number in range(60):
+        gateway.directory.usage.record("models/web", f"t{number}", {"input": number})
+    assert len(gateway.request("/trimtab/services").json()["tenants"]) == 50
+    own = gateway.request("/trimtab/services", headers={"x-trimtab-tenant": "t1"}).json()["tenants"]
+    assert own == [{"tenant": "t1", "input": 1, "output": 0, "unmetered": 0}]
+
+
+@pytest.mark.parametrize(("viewer", "name"), [("heavy", "heavy"), ("light", "another tenant")])
+def test_a_flooding_tenant_is_not_named_to_the_others(gateway, viewer, name):
+    Fleet(pools=gateway).play(15, 30, tenants=["light", *["heavy"] * 15])
+    (service,) = gateway.request("/trimtab/services", headers={"x-trimtab-tenant": viewer}).json()["services"]
+    assert [row["tenant"] for row in service["queue"]["yielding"]] == [name]
+
+
+def test_the_attempts_of_jobs_are_counted_apart_from_requests(gateway):
+    service = gateway.add("web", [1])
+    gateway.end_request(service, "/predict", status=500)
+    for status in (200, 500, 500):
+        gateway.attempt_job(service, status)
+    gateway.pass_time(5)
+    (shown,) = gateway.services()
+    assert (shown["sent"], shown["failures"]["server_error"]) == (1, 1)
+    assert shown["job_attempts"] == {"sent": 3, "failures": {"server_error": 2}}
+    assert (shown["traffic"]["requests_per_second"], shown["traffic"]["job_attempts_per_second"]) == (0.2, 0.6)
+    gateway.pass_time(80)
+    assert gateway.services()[0]["job_attempts"] == {"sent": 0, "failures": {"server_error": 0}}

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+from dataclasses import replace
 from hashlib import sha256
 
 import pytest
@@ -10,8 +11,10 @@ from support.job_desk import ADMIN, BLUE, RED, WITHOUT_ROLES, open_desk
 
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab.queue import Request
+from trimtab.queue.protocol import failed_result
 from trimtab_common.jobs.summary import STATES
 from trimtab_controller.cli import main
+from trimtab_gateway.jobs.formats import StoredResponse
 from trimtab_gateway.jobs.monitor import JobMonitor
 from trimtab_gateway.jobs.storage.index_upkeep import STEP_SECONDS, IndexUpkeep
 
@@ -121,6 +124,34 @@ def test_a_tenants_error_reaches_the_dashboard_only_where_keys_protect_it(play, 
     reading = play(lambda desk: JobMonitor(desk.options, desk.storage).read(["serve/a"]), **options)
     assert [job["error"] for job in reading["failures"]] == errors
     assert reading["queues"][0]["jobs"] == dict.fromkeys(STATES, 0) | {"queued": 1, "succeeded": 1, "failed": 1}
+
+
+def test_recent_failures_are_listed_by_their_end(play, clock):
+    @play
+    async def _(desk):
+        async def listed():
+            return [job["id"] for job in (await JobMonitor(desk.options, desk.storage).read(["serve/a"]))["failures"]]
+
+        slow = await desk.submit()
+        (running,) = await desk.step(1)
+        quick = [await desk.submit() for _ in range(12)]
+        await desk.end(500, count=12)
+        await desk.record_endings()
+        clock.advance(5)
+        await desk.step(0, [failed_result(running, "CUDA error", StoredResponse(500, {}, b"").pack())])
+        await desk.record_endings()
+        first, *others = await listed()
+        assert (first, len(set(others) & set(quick))) == (slow, 9)
+        await desk.call(f"POST /{slow}/retry")
+        assert len(set(await listed()) & set(quick)) == 10
+
+
+@pytest.mark.parametrize(
+    ("options", "flags"), [({"state_dir": "/var/my jobs"}, "--state-dir '/var/my jobs'"), ({}, "--redis-url URL")]
+)
+def test_the_dashboards_command_for_failures_names_the_gateways_redis(play, options, flags):
+    reading = play(lambda desk: JobMonitor(replace(desk.options, **options), desk.storage).read([]))
+    assert reading["failures_command"] == f"trimtab queue --failed {flags}"
 
 
 @pytest.mark.parametrize(("home", "is_shown"), [("serve/a", True), ("serve/b", False)])
