@@ -131,4 +131,7 @@ def _parse(replies: Sequence[Any]) -> ExternalQueue:
     """Convert one queue's replies. The waiting jobs of a paused queue are no demand."""
     is_paused, due, prioritized, waiting, next_id, active = replies
     has_marker = next_id is not None and next_id[:2] in {"0:", b"0:"}  # BullMQ 4 has left it, and it is no job
-    return ExternalQueue(Known(QueueView(0 if is_paused else due + prioritized + waiting - has_marker, active)))
+    depth = due + prioritized + waiting - has_marker
+    if is_paused:
+        return ExternalQueue(Known(QueueView(0, active)), paused_jobs=depth)
+    return ExternalQueue(Known(QueueView(depth, active)))

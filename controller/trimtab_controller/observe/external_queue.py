@@ -26,11 +26,16 @@ Queue = TypeVar("Queue", bound=ExternalRedis)
 
 
 class ExternalQueue(NamedTuple):
-    """One queue's jobs, the totals of its attempts if the limit is adaptive, and what could not be read."""
+    """One queue's jobs, the totals of its attempts if the limit is adaptive, and what could not be read.
+
+    Args:
+        paused_jobs: the jobs that wait in a paused queue, which `jobs` leaves out; None unless it is paused.
+    """
 
     jobs: Reading[QueueView]
     attempts: Attempts | None = None
     problem: Problem | None = None
+    paused_jobs: int | None = None
 
     def added_to(self, own: Reading[QueueView]) -> Reading[QueueView]:
         """Return the policy's other queues with these jobs added. The sum is unknown if any part is."""

@@ -66,7 +66,7 @@ spec:
             summary: Writes by {{ $labels.actuator }} fail on {{ $labels.pod }}.
         - alert: TrimtabHeld
           # Excludes intentional holds (paused, at zero, owned by another controller), cooldowns, and the next alert.
-          expr: trimtab_held{reason!~"Paused|LeftAlone|AtZero|NoUtilization|NotCounted|GpuPoolNoMargin|KeptByTrigger|Cooldown|RecentDemand|OpenWork|SurgeReserve|SlotsNotKnown|QueuedInServers|RollingOut|GradualScaleIn|ReplicasComing|Unused|Asleep|LeavingSleep|SurplusReplicas"} == 1
+          expr: trimtab_held{reason!~"Paused|LeftAlone|AtZero|NoUtilization|NotCounted|GpuPoolNoMargin|KeptByTrigger|Cooldown|NotCalm|RecentDemand|OpenWork|SurgeReserve|SlotsNotKnown|QueuedInServers|RollingOut|GradualScaleIn|ReplicasComing|Unused|Asleep|LeavingSleep|SurplusReplicas"} == 1
           for: 30m
           labels: { severity: warning }
           annotations:
@@ -92,6 +92,14 @@ spec:
           annotations:
             runbook_url: docs/alerts.md#trimtabforeignwrite
             summary: Something else writes Trimtab's keys in Redis; the log line `replaced` on {{ $labels.pod }} names them.
+        - alert: TrimtabSloViolated
+          # A default target is not a promise to anyone. An objective that is not measured has no series.
+          expr: max by (namespace, policy, objective) (trimtab_slo_violated == 1 and trimtab_slo_stated == 1)
+          for: 10m
+          labels: { severity: critical }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabsloviolated
+            summary: "{{ $labels.policy }}: slo.{{ $labels.objective }} has been violated for 10 minutes. `trimtab explain {{ $labels.policy }}` says what has been done."
         - alert: TrimtabOverloaded
           expr: trimtab_panic == 1 or trimtab_overloaded == 1
           for: 10m

@@ -180,6 +180,17 @@ def test_targets_that_refuse_the_scrape_are_named_as_such(serve, policy, tmp_pat
         eventually(lambda: f"Prometheus: policy models/svc: {text}{refused}" in first_answer(server.url, made).problems)
 
 
+def test_a_fleet_that_has_just_stopped_answering_scrapes_is_not_blamed_on_its_preset(empty_url, policy, read):
+    """An overloaded server's series end with its first failed scrape, but their rates last for a window."""
+    labels = {"service": "svc", "pod": "a"}
+    counters = [
+        series(f"http_request_duration_seconds_{part}", labels, [*range(30), None]) for part in ("count", "sum")
+    ]
+    write(empty_url, [series("up", labels, [1] * 30 + [0]), *counters])
+    (problem,) = read(empty_url, policy(signals={"preset": "fastapi"}))[1].problems
+    assert "all targets (1) are down" in problem
+
+
 def test_down_target_is_distinguished_from_a_healthy_one(empty_url, policy, read):
     down = {"service": "svc", "pod": "a"}
     healthy = {"service": "svc", "pod": "b"}

@@ -7,6 +7,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+import redis
 from support.redis_lab import RedisServer, until
 
 from lab.ports import free_port
@@ -202,3 +203,49 @@ def test_mistakes_are_one_line(run, arguments, code, message):
 def test_unreachable_redis_is_one_line(run):
     code, out, error = run(url=f"redis://127.0.0.1:{free_port()}")
     assert (code, out, len(error.splitlines())) == (1, "", 1)
+
+
+@pytest.fixture
+def run_external(run, server, tmp_path):
+    """Runs the command for a policy with a BullMQ queue of three waiting jobs and an active one, and a list of two."""
+    external = "concurrency: {output: {kind: bullmq, queue: inference}}\n  backlog: {list: celery}"
+    (tmp_path / "external").mkdir()
+    (tmp_path / "external/images.yaml").write_text(POLICY.replace("concurrency: {queue: renders}", external))
+    with redis.Redis.from_url(server.url, socket_timeout=10) as client:
+        client.rpush("bull:inference:wait", "1", "2", "3")
+        client.rpush("bull:inference:active", "4")
+        client.rpush("celery", "a", "b")
+        yield client, lambda *arguments: run(*arguments, f"--policies={tmp_path / 'external'}")
+
+
+def test_shows_a_bullmq_queue_and_a_plain_list_in_place_of_the_unused_queue(run_external):
+    _, run = run_external
+    code, out, _ = run("images")
+    assert code == 0
+    assert [line.split()[1:5] for line in out.splitlines()[1:]] == [
+        ["inference", "(BullMQ)", "3", "1"],
+        ["celery", "(list)", "2", "unknown"],
+    ]
+
+
+def test_a_paused_bullmq_queue_keeps_its_backlog(run_external):
+    client, run = run_external
+    client.hset("bull:inference:meta", "paused", 1)
+    (seen,) = json.loads(run("--queue=inference", "-o", "json")[1])["queues"]
+    assert (seen["backlog"], seen["paused"], seen["dead_letters"]) == (3, True, None)
+
+
+def test_an_external_queue_that_cannot_be_read_is_not_empty(run_external):
+    client, run = run_external
+    client.set("celery", "no list")
+    code, out, err = run("-o", "json")
+    assert code == 1
+    assert [queue["backlog"] for queue in json.loads(out)["queues"]] == [3, None]
+    assert "cannot read the Redis list celery" in err
+
+
+def test_watches_external_queues(run_external, sleeps):
+    client, run = run_external
+    sleeps.extend([lambda: client.lpop("celery"), interrupt])
+    lines = run("--watch", "--queue=celery")[1].splitlines()
+    assert lines == [f"models/images celery (list): backlog {items}, running unknown" for items in (2, 1)]

@@ -291,3 +291,36 @@ def test_missing_signal_never_raises_a_weight_or_lowers_a_bound(fleet, signal, g
     if plan.hpa is not None:
         assert plan.hpa.after.min_replicas >= 5
         assert plan.hpa.after.max_replicas >= 12
+
+
+@pytest.mark.parametrize(
+    ("signals", "code", "cause"),
+    [
+        pytest.param(None, "MissingData", "hung", id="a hung server is not scraped"),
+        pytest.param({Signal.QUEUE: 40.0}, "NotCalm", "longest queue is on hung", id="requests wait in one server"),
+        pytest.param({}, "Cooldown", "cooldown", id="the timer runs"),
+    ],
+)
+def test_a_scale_down_timer_that_keeps_restarting_names_the_cause(signals, code, cause):
+    seen = [instance(name, cpu=0.1) for name in ("hung", "b", "c", "d")]
+    first = instance("hung", cpu=0.1, extra=signals)
+    if signals is None:
+        first = replace(first, signals=dict.fromkeys(first.signals, Stale(1.0, 900.0)))
+    plans, _ = play(whole_policy(), [seen] * 3 + [[first, *seen[1:]]] * 12, hpa=hpa(6, 12), scale=scale(4))
+    (reason,) = [hold.reason for hold in plans[-1].holds if hold.field == "minReplicas"]
+    assert reason.code.name == code
+    assert cause in str(reason)
+
+
+def test_replicas_that_a_hung_server_keeps_are_not_put_down_to_recent_demand():
+    def fleet(rate):
+        return [instance(name, rate=rate, cpu=rate / 25) for name in ("hung", "b", "c", "d")]
+
+    hung, *others = fleet(1.0)
+    hung = replace(hung, signals=dict.fromkeys(hung.signals, Stale(1.0, 900.0)))
+    scaling = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 1, "to": 6}, "demand": {}}
+    ticks = [fleet(20.0)] * 8 + [[hung, *others]] * 60
+    plans, _ = play(whole_policy(scaling=scaling), ticks, hpa=hpa(4, 12), scale=scale(4))
+    (reason,) = [hold.reason for hold in plans[-1].holds if hold.field == "minReplicas"]
+    assert reason.code.name == "MissingData"
+    assert "hung" in str(reason)

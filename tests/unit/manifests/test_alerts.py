@@ -22,6 +22,11 @@ def held(reason):
     return "trimtab_held{" + POLICY + f',actuator="hpa",reason="{reason}"}}'
 
 
+def slo(objective, violated, *, stated=1, pod="t-0"):
+    labels = f'{{namespace="ops",pod="{pod}",policy="models/m",objective="{objective}"}}'
+    return {f"trimtab_slo_violated{labels}": violated, f"trimtab_slo_stated{labels}": f"{stated}x60"}
+
+
 def gateway(metric, **labels):
     labels = {"namespace": "ops", "pod": "g-0", "policy": "models/m", **labels}
     return f"trimtab_gateway_{metric}{{" + ",".join(f'{name}="{value}"' for name, value in labels.items()) + "}"
@@ -114,6 +119,16 @@ CASES = {
         {"trimtab_actions_total{" + POD + ',actuator="publish",result="replaced"}': "1x60"},
         "10m",
         {"namespace": "ops", "pod": "t-0", "actuator": "publish", "result": "replaced"},
+    ),
+    "TrimtabSloViolated": (
+        # The leader changes after five minutes.
+        slo("latency", "1x5 stale") | slo("latency", "_ _ _ _ _ 1x60", pod="t-1") | slo("errors", "0x60"),
+        slo("latency", "1x60", stated=0)
+        | slo("errors", "0x60")
+        | slo("ttft", "1x5 stale _ 1x60")  # unknown for a while
+        | slo("itl", "0x1 1x60"),  # for only nine minutes
+        "11m",
+        {"namespace": "ops", "policy": "models/m", "objective": "latency"},
     ),
     "TrimtabOverloaded": (
         {"trimtab_panic{" + POLICY + "}": "1x60"},

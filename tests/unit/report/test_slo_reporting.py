@@ -91,6 +91,23 @@ def test_embedding_model_without_a_target_reports_the_one_that_it_is_judged_by(r
     assert reports.series("trimtab_slo_target_seconds", "objective") == {"latency": 2.0}
 
 
+@pytest.mark.parametrize(
+    ("preset", "slo", "stated"),
+    [
+        pytest.param("vllm", {}, set(), id="assumed token targets"),
+        pytest.param("vllm", TOKEN_SLO, {"ttft", "itl"}, id="stated token targets"),
+        pytest.param("fastapi", {}, set(), id="default latency"),
+        pytest.param("fastapi", {"latency": "500ms"}, {"latency"}, id="stated latency that equals the default"),
+        pytest.param("fastapi", {"errors": "2%"}, {"errors"}, id="stated errors"),
+    ],
+)
+def test_the_alert_can_tell_stated_targets_from_defaults(reports, preset, slo, stated):
+    reports.tick(slo, [server("a", errors=0.0)], preset)
+    series = reports.series("trimtab_slo_stated", "objective")
+    assert series
+    assert {objective for objective, value in series.items() if value} == stated
+
+
 def test_error_rate_is_reported_against_its_target(reports):
     reports.tick(TOKEN_SLO | {"errors": "2%"}, [server("a", errors=0.25)])
     assert reports.series("trimtab_slo_violated", "objective") == {"ttft": 0, "itl": 0, "errors": 1}

@@ -19,6 +19,7 @@ from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.queue import dead_letters, jobs
 from trimtab_controller.commands.queue.queues import QueueName, Queues
 from trimtab_controller.commands.queue.text import (
+    format_external_progress,
     format_progress,
     format_running,
     format_states,
@@ -43,6 +44,10 @@ def run(arguments: argparse.Namespace, clock: Clock = SYSTEM_CLOCK) -> int:
             names = queues.find()
             if arguments.watch:
                 _watch(queues, names, clock, as_json=as_json)
+            if not _has_action(arguments):
+                return _show(
+                    queues, names, clock, as_json=as_json, must_exist=bool(arguments.policy or arguments.queue)
+                )
             if not names and (arguments.policy or arguments.queue):
                 raise TrimtabError(queues.describe_none())
             if _is_about_jobs(arguments):
@@ -51,14 +56,18 @@ def run(arguments: argparse.Namespace, clock: Clock = SYSTEM_CLOCK) -> int:
                 _set_pause(queues, names, arguments)
             elif arguments.dead_letters:
                 dead_letters.show(queues, names, show_all=arguments.all, payloads=arguments.payloads, as_json=as_json)
-            elif arguments.requeue is not None or arguments.purge is not None:
+            else:
                 ids = arguments.requeue or arguments.purge
                 return dead_letters.apply(queues, names, ids, purge=arguments.purge is not None, as_json=as_json)
-            else:
-                _show(queues, names, clock, as_json=as_json)
     except QueueError as error:
         raise TrimtabError(str(error)) from error
     return 0
+
+
+def _has_action(arguments: argparse.Namespace) -> bool:
+    """Return whether the command is to do something other than show the queues."""
+    changes = any(value is not None for value in (arguments.pause, arguments.requeue, arguments.purge))
+    return changes or arguments.resume or arguments.dead_letters or _is_about_jobs(arguments)
 
 
 def _has_filter(arguments: argparse.Namespace) -> bool:
@@ -122,8 +131,12 @@ def _set_pause(queues: Queues, names: list[QueueName], arguments: argparse.Names
         print_safe("\n".join(one_line(f"{verb} {name.policy} {name.queue}") for name in names))
 
 
-def _show(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool) -> None:
-    """Print each queue's figures and running jobs once."""
+def _show(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool, must_exist: bool) -> int:
+    """Print each queue's figures and running jobs once. Return the exit code, which is 1 if one cannot be read."""
+    external = queues.find_external(clock).read()
+    if must_exist and not names and not external:
+        raise TrimtabError(queues.describe_none())
+    names = [name for name in names if not (external and queues.is_replaced(name))]
     meter = QueueMeter()
     readings = [queues.open(name).inspect() for name in names]
     if any(seen.in_flight or seen.waiting or seen.delayed for seen in readings):
@@ -137,14 +150,19 @@ def _show(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool
     ]
     if as_json:
         described = [asdict(summary) | {"running_jobs": list(map(asdict, running))} for summary, running in rows]
+        described += [summary.to_json() | {"running_jobs": []} for summary in external]
         print_safe(json.dumps({"queues": described}, indent=2))
-    elif rows:
-        sections = [format_summaries([summary for summary, _ in rows])]
+    elif rows or external:
+        sections = [format_summaries([summary for summary, _ in rows], external)]
         sections += filter(None, (format_states(summary) for summary, _ in rows))
         sections += [format_running(summary, running) for summary, running in rows if running]
         print_safe("\n\n".join(sections))
     else:
         print_safe(queues.describe_none())
+    problems = [one_line(f"trimtab: {summary.problem}") for summary in external if summary.problem]
+    for problem in problems:
+        print_safe(problem, sys.stderr)
+    return 1 if problems else 0
 
 
 def _watch(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool) -> None:
@@ -152,14 +170,18 @@ def _watch(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: boo
     meter = QueueMeter()
     ended_before: dict[tuple[str, str], int] = {}
     is_terminal = sys.stdout.isatty() and not as_json
+    external_queues = queues.find_external(clock)
     for number in itertools.count(1):
+        external = external_queues.read()
         summaries: list[QueueSummary] = []
         problem = None
         try:
             if number % ROUNDS_PER_SCAN == 0:
                 names = queues.find()
             summaries = [
-                meter.summarize(*name, queues.open(name).inspect(), queues.count_ended(name)) for name in names
+                meter.summarize(*name, queues.open(name).inspect(), queues.count_ended(name))
+                for name in names
+                if not (external and queues.is_replaced(name))
             ]
         except (QueueError, DependencyError) as error:
             problem = f"trimtab: {one_line(str(error))}; trying again"
@@ -169,12 +191,13 @@ def _watch(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: boo
             ended_before[key] = min(ended_before.get(key, summary.ended), summary.ended)  # Redis may have been reset
             columns = shutil.get_terminal_size().columns if is_terminal else None
             lines.append(format_progress(summary, summary.ended - ended_before[key], columns))
+        lines += map(format_external_progress, external)
         if is_terminal:
             sys.stdout.write("\x1b[H\x1b[2J")
         if problem is not None:
             print_safe(problem, sys.stderr)
         elif as_json:
-            print_safe(json.dumps({"queues": list(map(asdict, summaries))}))
+            print_safe(json.dumps({"queues": [*map(asdict, summaries), *(summary.to_json() for summary in external)]}))
         else:
             print_safe("\n".join(lines) or queues.describe_none())
         sys.stdout.flush()

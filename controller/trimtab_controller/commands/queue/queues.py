@@ -12,17 +12,20 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from trimtab import AsyncRequestQueue, RequestQueue
+from trimtab._clock import Clock
 from trimtab.contract import JOBS_QUEUE, Keys
 from trimtab_common.errors import ConfigError, Denied, PolicyError, TrimtabError
 from trimtab_common.jobs.index import JobIndex, count_ended
 from trimtab_common.policy.default_folder import choose_policy_folder
 from trimtab_common.policy.files import has_policy_files
 from trimtab_common.policy.load import load_paths
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.redis_connection import build_topology
 from trimtab_common.settings import Settings, Url, env_var_name
 from trimtab_common.state_dir import SOCKET_NAME, default_state_dir, private_redis_url
 from trimtab_common.terminal import print_safe
 from trimtab_controller.clients.redis import connect, redis_errors
+from trimtab_controller.commands.queue.external import ExternalQueues, name_external_queues
 
 DEFAULT_QUEUE = "model_requests"
 SERVE_HOME = "serve/jobs"
@@ -47,7 +50,8 @@ class Queues:
         if state_dir is not None:
             self.settings = replace(self.settings, redis_url=Url(private_redis_url(state_dir)))
         self._only_declared = state_dir is None and not self._policy and _is_given(arguments, "policies")
-        self._declared_policies: set[str] = set()
+        self._declared_policies: dict[str, LoadPolicy] = {}
+        self._used: set[QueueName] = set()
         self._declared = set() if state_dir else self._read_policy_files(_is_given(arguments, "policies"))
         self._closing = closing
         self._topology = build_topology(self.settings, text=False)
@@ -67,15 +71,31 @@ class Queues:
         for fault in loaded.faults:
             print_safe(f"trimtab: {fault}", sys.stderr)
         policies = [item.policy for item in loaded.policies]
-        self._declared_policies = {policy.key for policy in policies}
+        self._declared_policies = {policy.key: policy for policy in policies}
         return {QueueName(policy.key, policy.spec.concurrency.queue) for policy in policies if policy.spec.concurrency}
 
     def find(self) -> list[QueueName]:
         """Return the selected queues that exist in Redis. If none does, return those that the policy files declare."""
         names = self._scan()
         names |= self._read_services_of_serve(names)
+        self._used = names
         existing = [name for name in names if self._is_selected(name)]
         return sorted(existing or filter(self._is_selected, self._declared))
+
+    def find_external(self, clock: Clock) -> ExternalQueues:
+        """Return the selected BullMQ queues and plain lists, which only the policy files name."""
+        selected = [
+            (policy, kind)
+            for key, policy in sorted(self._declared_policies.items())
+            for kind, name in name_external_queues(policy).items()
+            if self._is_selected(QueueName(key, name))
+        ]
+        return ExternalQueues(selected, self.settings, self.redis, clock, self._closing)
+
+    def is_replaced(self, name: QueueName) -> bool:
+        """Return whether a queue has never been used, and its policy has an external queue in its place."""
+        policy = self._declared_policies.get(name.policy)
+        return name not in self._used and policy is not None and bool(name_external_queues(policy))
 
     def _scan(self) -> set[QueueName]:
         """Return every queue that has been used, or those whose names are known if Redis does not allow SCAN."""

@@ -10,6 +10,7 @@ from typing import Any
 from trimtab.contract import JOBS_QUEUE
 from trimtab.queue.counters import Running
 from trimtab_common.queue_summary import QueueSummary
+from trimtab_controller.commands.queue.external import ExternalSummary
 from trimtab_controller.commands.table import table
 
 MAX_RUNNING_ROWS = 5
@@ -47,7 +48,7 @@ def format_time_left(summary: QueueSummary) -> str:
     return "unknown" if summary.seconds_left is None else format_duration(summary.seconds_left)
 
 
-def format_summaries(summaries: Sequence[QueueSummary]) -> str:
+def format_summaries(summaries: Sequence[QueueSummary], external: Sequence[ExternalSummary] = ()) -> str:
     """Format one row for each queue."""
     header = ("POLICY", "QUEUE", "BACKLOG", "RUNNING", "THROUGHPUT", "TIME LEFT", "DEAD LETTERS")
     rows = [
@@ -62,7 +63,26 @@ def format_summaries(summaries: Sequence[QueueSummary]) -> str:
         )
         for summary in summaries
     ]
-    return table(header, rows)
+    return table(header, [*rows, *map(_format_external_row, external)])
+
+
+def _format_external_row(summary: ExternalSummary) -> tuple[str | None, ...]:
+    """Format the cells of a BullMQ queue or a plain list, whose completions are not read."""
+    name = one_line(f"{summary.queue} ({summary.kind})")
+    counts = map(_format_count, (summary.backlog, summary.running))
+    return one_line(summary.policy), name, *counts, None, "paused" if summary.paused else None, None
+
+
+def format_external_progress(summary: ExternalSummary) -> str:
+    """Format a BullMQ queue or a plain list as one line of a watch."""
+    counts = f"backlog {_format_count(summary.backlog)}, running {_format_count(summary.running)}"
+    state = summary.problem or (f"{counts}, paused" if summary.paused else counts)
+    return one_line(f"{summary.policy} {summary.queue} ({summary.kind}): {state}")
+
+
+def _format_count(count: int | None) -> str:
+    """Format a count that may be unknown."""
+    return "unknown" if count is None else f"{count:,}"
 
 
 def _format_backlog(summary: QueueSummary) -> str:

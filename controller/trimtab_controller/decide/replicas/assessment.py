@@ -9,6 +9,7 @@ from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas.hold.stabilization import hold_demand
 from trimtab_controller.decide.replicas.hold.surges import update_surges
 from trimtab_controller.decide.replicas.measure import gateway_traffic, warmup
+from trimtab_controller.decide.replicas.measure.calm import why_not_calm
 from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.measure.open_work import why_sockets_add_no_replicas
 from trimtab_controller.decide.replicas.measure.saturation import (
@@ -65,6 +66,7 @@ def assess_by_slots(
     floors = compute_floors(
         Tick(view, load, state), Sizing(rules, demand, warm_up_seconds, is_sized_by_slots=True), state
     )
+    missing_data = Code.MissingData(what=demand.missing) if slots.complete_since is None else None
     signals = ScalingSignals(
         pressure=None if demand.held else pressure.sustained,
         unhelpful=None,
@@ -77,11 +79,11 @@ def assess_by_slots(
         calm_seconds=0.0 if slots.complete_since is None else view.now - slots.complete_since,
         min_replicas_for_load=None if demand.missing else demand.min_replicas_for_load + len(view.ejected),
         scale_in_floor=floors.scale_in,
+        not_calm=missing_data,
     )
     capacity = state.capacity and replace(state.capacity, trial=None)  # nothing carries a trial out
     state = replace(state, recent_demand=demand.state, capacity=capacity)
-    held = Code.MissingData(what=demand.missing) if slots.complete_since is None else demand.held
-    held = held or why_sockets_add_no_replicas(view)
+    held = missing_data or demand.held or why_sockets_add_no_replicas(view)
     return Assessment(state, demand, signals, floors, held)
 
 
@@ -109,6 +111,7 @@ def assess_by_capacity(
     trial_replaces_steps = floors.for_trial is not None and (demand.is_complete or not looks_saturated)
     is_at_ceiling = follows_demand and ceiling is not None and len(view.fleet) >= ceiling.replicas
     did_not_help = None if unused else why_replicas_did_not_help(load, state)
+    not_calm = why_not_calm(view, load, state, pressure.now) if state.calm_since is None else None
     signals = ScalingSignals(
         pressure=None if did_not_help or is_at_ceiling else pressure.sustained,
         unhelpful=None
@@ -119,13 +122,24 @@ def assess_by_capacity(
         stabilized_replicas=demand.state.stabilized_replicas if follows_demand else 0,
         floor_covers_demand=(follows_demand and demand.is_complete) or trial_replaces_steps or has_overload_floor,
         missing=demand.missing,
-        stabilization_reason=demand.stabilization_reason if follows_demand else None,
+        stabilization_reason=_explain_stabilization(demand, not_calm) if follows_demand else None,
         calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,
         min_replicas_for_load=None if demand.missing else demand.min_replicas_for_load + len(view.ejected),
         scale_in_floor=floors.scale_in,
+        not_calm=not_calm,
     )
     under_pressure = signals.pressure is not None and signals.unhelpful is None and not has_overload_floor
     return Assessment(state, demand, signals, floors, did_not_help or demand.held, under_pressure)
+
+
+def _explain_stabilization(demand: DemandEstimate, not_calm: Reason | None) -> Reason | None:
+    """Return why replicas are kept. While data is missing or a backlog stands, the recent peak does not expire."""
+    reason = demand.stabilization_reason
+    if reason is None or not_calm is None:
+        return reason
+    if not_calm.code is Code.MissingData:
+        return not_calm
+    return reason.and_(not_calm if not_calm.code is Code.ServerBacklog else None)
 
 
 def _note_low_priority(view: ServiceView, demand: DemandEstimate) -> DemandEstimate:

@@ -77,7 +77,9 @@ class MetricsDiagnoser:
         """Record why a policy has no request metrics, caching the result because it costs unbatched queries."""
         policy = queries[0].policy
         metrics = runner.metrics[policy.key]
-        if metrics.problem is not None or metrics.failed or has_requests(queries, metrics):
+        # A failed scrape ends a metric's series at once, while its rate lasts for another window.
+        is_complete = has_requests(queries, metrics) and not metrics.missing
+        if metrics.problem is not None or metrics.failed or is_complete:
             self._diagnoses.pop(policy.key, None)
             return
         diagnosis = self._diagnoses.get(policy.key, _Diagnosis(runner.at))

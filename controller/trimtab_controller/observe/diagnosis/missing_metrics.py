@@ -23,7 +23,7 @@ RunQuery = Callable[[str], QueryResult[Labels]]
 def diagnose_missing_metrics(
     policy: LoadPolicy, run_query: RunQuery, targets: Callable[[], tuple[ScrapeTarget, ...]]
 ) -> str:
-    """Explain missing metrics if all scrape targets are down or the rate window is too short; else return "".
+    """Explain missing metrics if half of the scrape targets are down or the window is too short; else return "".
 
     Args:
         run_query: runs an instant query.
@@ -34,6 +34,9 @@ def diagnose_missing_metrics(
     up = run_query(f"up{{{selector}}}").series
     if up and not any(series.value for series in up):
         return f"all targets ({len(up)}) are down, `up` is 0{_scrape_error_suffix(policy, targets)}"
+    down = sum(not series.value for series in up)
+    if up and down >= len(up) / 2:  # the others may be new replicas that have had no request yet
+        return f"{down} of {len(up)} targets are down, `up` is 0{_scrape_error_suffix(policy, targets)}"
     window = duration(signals.window)
     if up and run_query(f"count_over_time(up{{{selector}}}[{window}]) < 2 and up{{{selector}}} offset {window}").series:
         return (

@@ -18,3 +18,18 @@ def test_window_shorter_than_two_scrapes_is_diagnosed(policy, scrapes, said):
 
     why = diagnose_missing_metrics(policy(signals={"preset": "fastapi", "window": "60s"}), ask, tuple)
     assert ("signals.window 60s is shorter than two scrapes" in why) == said
+
+
+@pytest.mark.parametrize(
+    ("up", "cause"),
+    [
+        pytest.param((0.0, 0.0), "all targets (2) are down, `up` is 0", id="all"),
+        pytest.param((0.0, 0.0, 1.0, 1.0), "2 of 4 targets are down, `up` is 0", id="all but the new replicas"),
+        pytest.param((0.0, 1.0, 1.0), "", id="too few to explain it"),
+    ],
+)
+def test_targets_that_are_down_explain_missing_metrics(policy, up, cause):
+    def ask(query):
+        return QueryResult(({},) * len(up), up) if query.startswith("up") else QueryResult((), ())
+
+    assert diagnose_missing_metrics(policy(signals={"preset": "fastapi"}), ask, tuple) == cause

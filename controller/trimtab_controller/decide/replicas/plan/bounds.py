@@ -29,6 +29,7 @@ class ScalingSignals:
         calm_seconds: how long fresh data has shown neither violations nor pressure.
         min_replicas_for_load: the fewest replicas that can carry the current load; None if that is unknown.
         scale_in_floor: the replicas that stay for their open work or their prefix caches. It never raises a bound.
+        not_calm: what restarts the calm period in this tick, if anything does.
     """
 
     pressure: Reason | None
@@ -42,11 +43,20 @@ class ScalingSignals:
     calm_seconds: float
     min_replicas_for_load: int | None
     scale_in_floor: Floor | None = None
+    not_calm: Reason | None = None
 
     @property
     def floor_replicas(self) -> int:
         """Return the floor's replica count, or 0 if there is no floor."""
         return 0 if self.floor is None else self.floor.replicas
+
+    def explain_wait(self, seconds: float) -> Reason:
+        """Return why a scale-down has to wait. It is a cooldown only while its timer runs."""
+        if self.not_calm is None:
+            return Code.Cooldown(seconds=seconds)
+        if self.not_calm.code is Code.MissingData:  # this may never end by itself, so it is reported
+            return self.not_calm
+        return Code.NotCalm(seconds=seconds).and_(self.not_calm)
 
 
 def propose_min_replicas(rules: Scaling, current: int, signals: ScalingSignals) -> Move:
@@ -66,7 +76,7 @@ def propose_min_replicas(rules: Scaling, current: int, signals: ScalingSignals) 
     if signals.unhelpful is not None or lowest >= current:
         return Move(MIN, current, current, held=signals.unhelpful or signals.stabilization_reason)
     if signals.calm_seconds < rules.steps.lowerEvery:
-        return Move(MIN, current, current, held=Code.Cooldown(seconds=rules.steps.lowerEvery - signals.calm_seconds))
+        return Move(MIN, current, current, held=signals.explain_wait(rules.steps.lowerEvery - signals.calm_seconds))
     move = _step_down(MIN, current, max(lowest, current - step), signals)
     if (kept := signals.scale_in_floor) is not None:
         move = move.to(max(move.after or 0, min(current, kept.replicas)), kept.reason)

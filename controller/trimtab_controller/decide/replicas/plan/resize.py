@@ -81,7 +81,7 @@ def _limit_step(move: Move, signals: ScalingSignals, context: GuardContext) -> M
     changed_at = seen_at if state.resize is None else max(seen_at, state.resize.at)
     wait_seconds = steps.lowerEvery - min(signals.calm_seconds, context.now - changed_at)
     if wait_seconds > 0.0:
-        return move.keep(Code.Cooldown(seconds=wait_seconds))
+        return move.keep(signals.explain_wait(wait_seconds))
     step = steps.of(replicas)
     move = move.to(max(move.after or 0, needed), Code.LoadNeeds(replicas=needed))
     return move.to(max(move.after or 0, replicas - step), Code.StepSize(step=step))
