@@ -309,6 +309,7 @@ class App:
         """Log each new error or warning in the policy files once, and update the metrics and health status."""
         self.metrics.loaded(len(state.policies), state.faults)
         self.health.rejected = tuple(map(str, state.faults))
+        self.metrics.history.problems.record_policies(state)
         for fault in state.faults:
             if fault not in self._reported_faults:
                 goes_on = "its last good version stays in force" if state.has_last_good(fault) else "not in force"

@@ -12,9 +12,10 @@ from trimtab_controller.decide.concurrency.bounds import Bounds, find_bounds
 from trimtab_controller.decide.concurrency.context import MIN_FAILURES, Context, LimitInputs, Period
 from trimtab_controller.decide.concurrency.evidence import estimate_variation
 from trimtab_controller.decide.concurrency.periods import count_attempts, overlooks_errors
+from trimtab_controller.decide.concurrency.reasons import explain_change
 from trimtab_controller.decide.slo import latency_violation
 from trimtab_controller.model.concurrency_state import ConcurrencyState, Measurement
-from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.reason import Reason
 from trimtab_controller.model.snapshot import QueueCounters
 
 MIN_COMPLETIONS = 20
@@ -85,6 +86,7 @@ def next_limit_move(
     ready = inputs.ready or state.rule.ready
     if rules is None or limit is None or not view.counted or ready is None:
         return None, LimitState()
+    previous = state.rule
     start = state.start if state.rule.limit == limit else None
     state = LimitState(follow_fleet(state.rule, limit, ready, rules, policy.spec.slo, now=at), start, state.earlier)
     why = None
@@ -93,7 +95,7 @@ def next_limit_move(
     after = state.rule.limit or limit
     if after != limit:
         state = LimitState(state.rule, view.queue, view.queue.in_flight)
-        why = why or Code.ReadyInstances(per_instance=rules.perInstance, ready=ready)
+        why = why or explain_change(previous, rules, ready, before=limit, after=after)
     move = None if why is None else LimitMove(policy.key, rules.queue, limit, after, str(why))
     return move, state
 

@@ -2,29 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 from typing import Any
 
 from trimtab_common.signals import ERRORS, Signal
 from trimtab_controller.model.objective import measure_instance
-from trimtab_controller.model.plan import EndpointState
+from trimtab_controller.model.plan import EndpointState, RankedEndpoint
+from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.reason import WAITING, Code
-from trimtab_controller.model.sample import Fresh, fresh_signal_value
+from trimtab_controller.model.sample import Fresh, Stale, fresh_signal_value
 from trimtab_controller.model.slo_status import slo_status
 from trimtab_controller.model.snapshot import ServiceSnapshot, known, mean_cache_hit_rate, total_in_flight
 from trimtab_controller.model.tick import PolicyTick
+from trimtab_controller.report.in_force import InForce, find_publish_failure
 from trimtab_controller.report.traffic_share import measure_shares
 
 MAX_NOTES = 8
+UNREACHABLE = (
+    "its scrapes fail, `up` is 0. No other server is up, so it stays in use. "
+    "Check that it is running, and see the error under Status > Targets in Prometheus"
+)
 
 
-def dashboard_figures(tick: PolicyTick) -> dict[str, float | None]:
+def dashboard_figures(tick: PolicyTick, in_force: InForce) -> dict[str, float | None]:
     """Return a service's key figures, such as its limit, replicas and request rate; None where unknown."""
     plan, service = tick.plan, tick.service
     hpa, scale, queue = known(service.hpa), known(service.scale), known(service.queue)
-    current = known(service.published)
     jobs = known(service.jobs)
-    limit = None if current is None else current.limit
     rate, failed = [], []
     for instance in service.instances:
         one, errors = (
@@ -43,7 +47,7 @@ def dashboard_figures(tick: PolicyTick) -> dict[str, float | None]:
         waiting = (waiting or 0) + admission.waiting
     measured = {objective.name: objective.measured for objective in plan.level.objectives} if plan.level else {}
     return {
-        "limit": limit if plan.publish is None or plan.publish.limit is None else plan.publish.limit,
+        "limit": in_force.limit,
         "in_flight": requests_in_flight(tick),
         "admitted": admitted,
         "waiting": waiting,
@@ -90,7 +94,17 @@ def ready_servers(service: ServiceSnapshot) -> int | None:
     """Return how many servers take requests, or None if not all of them are known."""
     if not service.instances_complete or (service.metrics_problem is not None and service.ready_pods is None):
         return None
-    return sum(instance.serving for instance in service.instances)
+    return sum(instance.serving and not instance.unreachable for instance in service.instances)
+
+
+def newest_sample_at(service: ServiceSnapshot) -> float | None:
+    """Return when a service's newest sample was taken, or None without one. Having no servers is a current reading."""
+    samples = (sample for instance in service.instances for sample in instance.signals.values())
+    age_seconds = min((sample.age_seconds for sample in samples if isinstance(sample, Fresh | Stale)), default=None)
+    if age_seconds is not None:
+        return service.metrics_at - age_seconds
+    has_servers = any(instance.serving for instance in service.instances)
+    return None if has_servers or service.metrics_problem is not None else service.at
 
 
 def latency_objectives(tick: PolicyTick) -> tuple[str, ...]:
@@ -99,35 +113,32 @@ def latency_objectives(tick: PolicyTick) -> tuple[str, ...]:
     return tuple(objective.name for objective in objectives if objective.name != ERRORS)
 
 
-def current_weights(tick: PolicyTick) -> Mapping[str, float]:
-    """Return each instance's weight: this tick's if it has decided one, or else the published one."""
-    current, publish = known(tick.service.published), tick.plan.publish
-    before = {} if current is None else current.weights
-    if publish is None or publish.endpoints is None:
-        return before
-    return {**before, **{row.instance: row.weight for row in publish.endpoints}}
-
-
-def instance_rows(tick: PolicyTick) -> list[dict[str, Any]]:
+def instance_rows(tick: PolicyTick, in_force: InForce) -> list[dict[str, Any]]:
     """Return the dashboard's row for each instance, with unhealthy ones first and then by descending weight."""
     service = tick.service
-    weights = current_weights(tick)
+    weights = in_force.weights
+    is_published = find_publish_failure(tick) is None
     shares = measure_shares(service).by_instance
     ranked = {row.instance: row for row in (tick.plan.publish and tick.plan.publish.endpoints) or ()}
     objectives = latency_objectives(tick)
     rows = []
     for instance in service.instances:
         row = ranked.get(instance.name)
+        state = None if row is None else row.state.value
+        why = "" if row is None else _explain_weight(row, is_published=is_published)
+        if instance.unreachable:
+            state = EndpointState.DOWN.value
+            why = UNREACHABLE
         signals = {signal.value: s.value for signal, s in instance.signals.items() if isinstance(s, Fresh)}
         rows.append(
             {
                 "instance": instance.name,
                 "endpoint": instance.endpoint,
-                "state": None if row is None else row.state.value,
+                "state": state,
                 "weight": weights.get(instance.name),
                 "share": shares.get(instance.name),
                 "age": None if row is None else row.age,
-                "why": "" if row is None else str(row.why),
+                "why": why,
                 "latency": signals.get("latency"),
                 "cache_hit_rate": instance.cache_hit_rate,
                 "signals": signals,
@@ -145,6 +156,11 @@ def instance_rows(tick: PolicyTick) -> list[dict[str, Any]]:
     )
 
 
+def _explain_weight(row: RankedEndpoint, *, is_published: bool) -> str:
+    """Return the reason for a weight, with the planned weight if that is not the one in force."""
+    return str(row.why) if is_published else f"planned {row.weight:.0%}, but not published: {row.why}"
+
+
 def service_status(tick: PolicyTick) -> tuple[str, str]:
     """Return the service's SLO status, or `asleep` while it is scaled to zero, and an explanation."""
     scale, level, publish = known(tick.service.scale), tick.plan.level, tick.plan.publish
@@ -158,17 +174,23 @@ def service_status(tick: PolicyTick) -> tuple[str, str]:
     return slo_status(level)
 
 
-def dashboard_notes(tick: PolicyTick) -> list[dict[str, str]]:
+def dashboard_notes(tick: PolicyTick, problems: Iterable[Problem]) -> list[dict[str, str]]:
     """Return the notes about a service, such as missing data, overload and holds, the most severe first."""
     plan, notes = tick.plan, list[tuple[str, str]]()
     if tick.service.metrics_problem is not None:
         notes.append(("no data", f"Prometheus: {tick.service.metrics_problem}"))
+    failure = find_publish_failure(tick)
+    if failure is not None:
+        notes.append(("not published", f"{failure.reason}. The limit and weights shown are the last published ones."))
+    notes += [("down", f"{each.name}: {UNREACHABLE}") for each in tick.service.instances if each.unreachable]
     if plan.overload is not None:
         notes.append(("overloaded", str(plan.overload.reason)))
     rows = (plan.publish and plan.publish.endpoints) or ()
     faulty = (row for row in rows if row.state in {EndpointState.EJECTED, EndpointState.DOWN})
     notes += [("instance", f"{row.instance}: {row.why}") for row in faulty]
-    notes += [("held", f"{hold.field}: {hold.reason}") for hold in plan.holds if hold.reason.code not in WAITING]
+    holds = (hold for hold in plan.holds if hold.reason.code not in WAITING and hold is not failure)
+    notes += [("held", f"{hold.field}: {hold.reason}") for hold in holds]
+    notes += [("warning", problem.replace(f"policy {problem.policy}: ", "", 1)) for problem in problems]
     queue = known(tick.service.queue)
     if queue is not None and queue.due:
         hours = (queue.due[0].at - tick.service.at) / 3600.0

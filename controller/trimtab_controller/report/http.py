@@ -75,8 +75,13 @@ class HttpServer(Server):
     async def _dashboard_data(self, path: str) -> dict[str, Any] | None:
         """Return the dashboard's JSON for `/services`, `/services/<policy>` or `/queues/<policy>`, or else None."""
         if path == "/services":
-            pools = self._history.gpu_pools.as_json()
-            return {"services": self._history.overview(), "gpu_pools": pools, "elsewhere": self._history.elsewhere}
+            return {
+                "services": self._history.overview(),
+                "gpu_pools": self._history.gpu_pools.as_json(),
+                "elsewhere": self._history.elsewhere,
+                "tick_overrun": self._health.load,
+                **self._history.problems.as_json(),
+            }
         service = self._history.services.get(path.removeprefix("/queues/"))
         if self._queues is not None and service is not None and service.policy is not None:
             return await asyncio.to_thread(self._queues.describe, service.policy)

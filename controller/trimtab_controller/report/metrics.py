@@ -31,6 +31,7 @@ from trimtab_controller.model.snapshot import SYSTEMS, QueueView, known, mean_ca
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.report.dashboard_data import requests_in_flight
 from trimtab_controller.report.gpu_pool_metrics import GPU_POOL_METRICS, GpuPoolCollector
+from trimtab_controller.report.in_force import find_publish_failure
 from trimtab_controller.report.recent_ticks import PolicyHistory, RecentTicks, change_kind
 
 TICK_RESULTS = ("ok", "held", "failed")
@@ -310,8 +311,9 @@ def _admission_violations(_: PolicyHistory, tick: PolicyTick) -> Values:
 
 
 def _endpoint_weights(_: PolicyHistory, tick: PolicyTick) -> Values:
-    """Return the endpoint weights that a tick published, by instance; empty if it was not applied."""
-    rows = (tick.applied and tick.plan.publish and tick.plan.publish.endpoints) or ()
+    """Return the endpoint weights that a tick published, by instance; empty if it published none."""
+    is_published = tick.applied and find_publish_failure(tick) is None
+    rows = (is_published and tick.plan.publish and tick.plan.publish.endpoints) or ()
     return {(row.instance,): row.weight for row in rows[:MAX_ENDPOINT_SERIES]}
 
 

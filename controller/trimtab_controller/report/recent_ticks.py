@@ -18,24 +18,28 @@ from trimtab_common.signals import Signal
 from trimtab_controller.decide.slo import unmeasured_objectives
 from trimtab_controller.model.objective import measure_instance
 from trimtab_controller.model.plan import Change, Plan
+from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import fresh_signal_value
+from trimtab_controller.model.sample import any_fresh, fresh_signal_value
 from trimtab_controller.model.slo_status import objective_as_json
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
 from trimtab_controller.model.tick import PolicyTick, TickReport
 from trimtab_controller.model.tick_record import capacity_report, demand_report
 from trimtab_controller.report.dashboard_data import (
-    current_weights,
     dashboard_figures,
     dashboard_notes,
     instance_rows,
     is_in_flight_partial,
     latency_objectives,
+    newest_sample_at,
     service_status,
 )
+from trimtab_controller.report.dashboard_problems import DashboardProblems
 from trimtab_controller.report.gpu_pools import GpuPoolHistory
+from trimtab_controller.report.in_force import InForce, find_publish_failure, values_in_force
 from trimtab_controller.report.scale_up_status import scale_up_status
 from trimtab_controller.report.traffic_share import measure_shares
+from trimtab_controller.report.weight_shifts import WeightShifts
 
 MAX_TICKS = 240
 """The ticks kept per policy: one hour at the default interval."""
@@ -45,7 +49,7 @@ MAX_CHANGES = 50
 MAX_CHARTED_INSTANCES = 40
 """The instances that get their own chart line: unhealthy ones first, then those with the largest weight."""
 SCHEDULE_LOOKAHEAD_SECONDS = 86_400.0
-FIGURES = tuple(dashboard_figures(PolicyTick(Plan("", 0.0), ServiceSnapshot("", 0.0, ()))))
+FIGURES = tuple(dashboard_figures(PolicyTick(Plan("", 0.0), ServiceSnapshot("", 0.0, ())), InForce()))
 CHANGE_KINDS = ("weight", "limit", "minReplicas", "maxReplicas")
 """Change counters that start at 0, so that an alert sees the first change as an increase."""
 _EJECTED = frozenset({Code.Failing, Code.Rejecting, Code.Slow})
@@ -71,6 +75,9 @@ class PolicyHistory:
     Args:
         past: each tick's chart data.
         moves: recent changes, each with its time and whether it was applied.
+        shifts: the large changes of weights that the last tick has completed.
+        data_at: when the newest sample was taken.
+        problems: the last tick's warnings about this policy alone.
         standing: the service's SLO status, and when that began.
         changed: the number of applied changes, by kind.
         limit: the concurrency limit that this replica last set.
@@ -87,6 +94,11 @@ class PolicyHistory:
     last: PolicyTick | None = None
     past: deque[_PackedTick] = field(default_factory=lambda: deque(maxlen=MAX_TICKS))
     moves: deque[tuple[float, bool, Change]] = field(default_factory=lambda: deque(maxlen=MAX_CHANGES))
+    in_force: InForce = field(default_factory=InForce)
+    weight_shifts: WeightShifts = field(default_factory=WeightShifts)
+    shifts: tuple[Change, ...] = ()
+    data_at: float | None = None
+    problems: tuple[Problem, ...] = ()
     standing: tuple[str, float] = ("", 0.0)
     changed: Counter[str] = field(default_factory=Counter)
     limit: int | None = None
@@ -107,15 +119,13 @@ class PolicyHistory:
         now, _ = service_status(tick)
         if now != self.standing[0]:
             self.standing = now, plan.at
+        self.in_force = values_in_force(tick, self.in_force)
+        self.data_at = newest_sample_at(tick.service) or self.data_at
         self.past.append(self._pack_chart_values(tick))
-        # The chart shows how weights move.
-        self.moves.extend(
-            (plan.at, tick.applied, change)
-            for change in plan.changes
-            if change.reason.code in _EJECTED or not isinstance(change.before or change.after, float)
-        )
+        self._record_changes(tick)
         publish = plan.publish if tick.applied else None
-        self.limit = None if publish is None else publish.limit
+        if find_publish_failure(tick) is None:
+            self.limit = None if publish is None else publish.limit
         if before is not None and before.published_at > 0.0 and plan.publish is not None:
             self.expires = before.published_at + plan.publish.valid_for_seconds
         elif publish is None:  # else Redis has lost it, and does not say when
@@ -125,18 +135,31 @@ class PolicyHistory:
                 self.changed.update(dict.fromkeys(CHANGE_KINDS, 0))
             self.changed.update([change_kind(change.field) for change in plan.changes])
 
+    def _record_changes(self, tick: PolicyTick) -> None:
+        """Add a tick's changes to the recent ones. Of the weights, only ejections and large changes count."""
+        plan = tick.plan
+        rows = None if plan.publish is None or find_publish_failure(tick) else plan.publish.endpoints
+        self.shifts = () if rows is None else tuple(self.weight_shifts.update(rows))
+        changes = {
+            change.field: change
+            for change in plan.changes
+            if change.reason.code in _EJECTED or not isinstance(change.before or change.after, float)
+        }
+        changes |= {change.field: change for change in reversed(self.shifts)}  # the dashboard shows the last first
+        self.moves.extend((plan.at, tick.applied, change) for change in changes.values())
+
     def _pack_chart_values(self, tick: PolicyTick) -> _PackedTick:
         """Pack a tick's figures and the values of its charted instances into one array."""
-        shares = current_weights(tick)
+        shares = self.in_force.weights
         service = tick.service
         names = tuple([instance.name for instance in service.instances])
         if len(names) > MAX_CHARTED_INSTANCES or not service.instances_complete:
-            names = tuple(row["instance"] for row in instance_rows(tick)[:MAX_CHARTED_INSTANCES])
+            names = tuple(row["instance"] for row in instance_rows(tick, self.in_force)[:MAX_CHARTED_INSTANCES])
         objectives = latency_objectives(tick)
         if self.past and (self.past[-1].instances, self.past[-1].objectives) == (names, objectives):
             _, names, objectives, _ = self.past[-1]  # many ticks share these tuples
         instances = {instance.name: instance for instance in service.instances}
-        values = [*dashboard_figures(tick).values()]
+        values = [*dashboard_figures(tick, self.in_force).values()]
         for name in names:
             values.append(shares.get(name))
             instance = instances.get(name)
@@ -177,13 +200,16 @@ class PolicyHistory:
             "at": tick.plan.at,
             "written": tick.applied,
             "published_at": None if before is None else before.published_at or None,
-            **dashboard_figures(tick),
+            "data_at": self.data_at,
+            "has_fresh_data": self.data_at == tick.service.at
+            or any(any_fresh(i.signals) for i in tick.service.instances),
+            **dashboard_figures(tick, self.in_force),
             "in_flight_is_partial": is_in_flight_partial(tick.service),
             "capacity": capacity_report(tick.plan),
             "demand": demand_report(tick.plan.demand),
-            "instances": instance_rows(tick),
+            "instances": instance_rows(tick, self.in_force),
             "share_not_measured": measure_shares(tick.service).not_measured,
-            "notes": dashboard_notes(tick),
+            "notes": dashboard_notes(tick, self.problems),
             "standing": {"is": now, "since": self.standing[1], "text": text},
             "scale_up": scale_up_status(spec, tick),
             **rules,
@@ -197,6 +223,7 @@ class RecentTicks:
         self.clock = clock
         self.services: dict[str, PolicyHistory] = {}
         self.gpu_pools = GpuPoolHistory()
+        self.problems = DashboardProblems()
         self.elsewhere: Mapping[str, str] = {}
         """The replica that manages each policy that this one does not, by policy key."""
 
@@ -237,6 +264,7 @@ class RecentTicks:
             return None
         return {
             **service.latest(),
+            **self.problems.as_json(policy),
             "schedules": _upcoming_windows(service.policy, now),
             "moves": [_change_as_json(*move) for move in reversed(tuple(service.moves))],
             "gpu_pools": self.gpu_pools.as_json(policy),
@@ -255,9 +283,10 @@ def _summarize(service: PolicyHistory) -> dict[str, Any]:
     moves = tuple(service.moves)
     rows = latest.get("instances")
     if rows is not None:
-        columns = ("instance", "state", "weight", "share", "latency", "age")
+        columns = ("instance", "state", "weight", "share", "latency")
         latest |= {
             "instances": [{key: row[key] for key in columns} for row in rows[:MAX_CHARTED_INSTANCES]],
+            "other_instances": {key: [row[key] for row in rows[MAX_CHARTED_INSTANCES:]] for key in ("weight", "share")},
             "count": len(rows),
         }
     return {**latest, "move": _change_as_json(*moves[-1]) if moves else None}

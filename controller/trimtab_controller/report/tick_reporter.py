@@ -59,8 +59,13 @@ class TickReporter:
         gaps = [line for service, part in parts if (line := detect_silent_instances(part.service, service))]
         read = frozenset(tick.snapshot.asked) - systems_down(tick.snapshot.problems)
         problems = [*tick.snapshot.problems, *gaps, *_write_problems(tick.outcomes, read)]
+        warnings: dict[str, list[Problem]] = defaultdict(list)
+        for problem in (*tick.snapshot.problems, *gaps):  # a failed write is already a hold
+            warnings[problem.policy].append(problem)
         for service, part in parts:
+            service.problems = tuple(warnings.get(part.plan.policy, ()))
             self._report_decision(service, part, problems)
+            self._log_weight_shifts(service, part)
             self._log_overload(service, part.plan)
         for outcome in tick.outcomes:
             if outcome.result is Result.REPLACED:
@@ -70,6 +75,7 @@ class TickReporter:
         self.problems.report(
             problems, tick.at, self.metrics.history.services.keys() - {plan.policy for plan in tick.plans}
         )
+        self.metrics.history.problems.record_tick(problems, tick.snapshot.asked, tick.at)
         failed = systems_down(problems)
         systems_asked = [system for system in self.systems if system in tick.snapshot.asked]
         self.metrics.dependencies(systems_asked, failed, tick.at)
@@ -77,6 +83,14 @@ class TickReporter:
         self.metrics.ticks.labels(tick.result).inc()
         self.metrics.last_tick.set(tick.at)
         self.health.tick_done(len(tick.plans), systems_asked, failed)
+
+    def _log_weight_shifts(self, service: PolicyHistory, tick: PolicyTick) -> None:
+        """Log the large changes of weights that came in steps too small for a decision's log line."""
+        logged = {change.field for change in tick.plan.changes}
+        shifts = tuple(change for change in service.shifts if change.field not in logged)
+        if shifts:
+            sentence = Plan(tick.plan.policy, tick.plan.at, changes=shifts).sentence(applied=tick.applied)
+            self.log.info("weights shifted", policy=tick.plan.policy, message=sentence)
 
     def _log_overload(self, service: PolicyHistory, plan: Plan) -> None:
         """Log a warning when a service becomes overloaded, and a message when it recovers."""

@@ -12,6 +12,7 @@ from trimtab_controller.decide.concurrency.bounds import find_bounds
 from trimtab_controller.decide.concurrency.context import Context, LimitInputs
 from trimtab_controller.decide.concurrency.evidence import BINDING_USAGE
 from trimtab_controller.decide.concurrency.periods import is_settled, measure_tick, read_counters, sample_usage
+from trimtab_controller.decide.concurrency.reasons import explain_baseline, explain_change
 from trimtab_controller.decide.proposal import Move, with_moves
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.concurrency_state import ConcurrencyState
@@ -58,16 +59,16 @@ def _propose_limit(
         return None, state
     if ready is None:
         return Move(LIMIT, limit, limit), state
-    instances = Code.ReadyInstances(per_instance=rules.perInstance, ready=ready)
     if limit is None:
         after = base_limit(rules, ready)
-        return Move(LIMIT, None, after, instances), ConcurrencyState(after, ready)
+        return Move(LIMIT, None, after, explain_baseline(rules, ready)), ConcurrencyState(after, ready)
     held = _why_limit_is_held(view, rules, limit, ready)
     if is_set_each_second(view):
         before = limit if state.limit is None else state.limit
         last_trial = "" if published is None else published.limit_reason
         move = Move(LIMIT, before, limit, Code.SetEachSecond(reason=last_trial), held)
         return move, ConcurrencyState(limit, ready, last_trial=last_trial)
+    previous = state
     state = follow_fleet(state, limit, ready, rules, view.policy.spec.slo, now=view.now)
     why = None
     if state.limit == limit:
@@ -75,7 +76,11 @@ def _propose_limit(
         held = why if view.level.missing else held
     if _runs_jobs(view):
         state = _keep_baseline_for_jobs(view, rules, state, ready)
-    return Move(LIMIT, limit, state.limit, why or instances, held), replace(state, counters=read_counters(view))
+    if why is None or view.level.missing:
+        # Missing data is a cause only where it undoes a trial. Any other step would have been taken anyway.
+        cause = why if previous.trial or previous.last_trial else None
+        why = explain_change(previous, rules, ready, before=limit, after=state.limit or limit).and_(cause)
+    return Move(LIMIT, limit, state.limit, why, held), replace(state, counters=read_counters(view))
 
 
 def _apply_rule(
@@ -141,7 +146,7 @@ def _propose_while_stopped(
         return Move(LIMIT, 0, 0, held=Code.NotKnown(what="whether a server is ready again", why=why)), state
     last_limit = state.limit or base_limit(rules, ready)
     state = follow_fleet(state, last_limit, ready, rules, view.policy.spec.slo, now=view.now)
-    why_now = Code.ReadyInstances(per_instance=rules.perInstance, ready=ready)
+    why_now = explain_baseline(rules, ready) if state.limit == base_limit(rules, ready) else Code.ReadyAgain()
     return Move(LIMIT, 0, state.limit, why_now), replace(state, since=view.now, slow_periods=0, counters=None)
 
 

@@ -1,0 +1,41 @@
+// One service's page: its notes, figures, charts, servers and recent changes.
+
+function instances(service) {
+  // Faulty servers come first. The rest go by name, because their weights change with every refresh.
+  const problems = new Map(service.instances.map((row) => [row, instanceProblem(row, service.instances, service)]));
+  const sorted = service.instances.toSorted((a, b) => !problems.get(a) - !problems.get(b) || byName(a.instance, b.instance));
+  const rows = showAll ? sorted : sorted.slice(0, MAX_ROWS), left = sorted.length - rows.length;
+  const hasCache = service.instances.some((row) => known(row.cache_hit_rate));
+  const objectives = latencyObjectives(service), showsMean = !objectives.some((objective) => objective.statistic === "mean");
+  const body = rows.map((row) => {
+    const word = problems.get(row);
+    const measured = objectives.map(({ name, target }) => (row.slo[name] > target ? h("b", { class: "bad", title: `above the target of ${seconds(target)}` }, seconds(row.slo[name])) : seconds(row.slo[name])));
+    return [row.instance, h("span", { class: word ? tone(word) : row.state ? "good" : "soft" }, word || row.state || "discovered"), percent(row.weight), ...(service.prefix_aware ? [percent(row.share)] : []), ...measured, ...(showsMean ? [seconds(row.latency)] : []),
+      count(row.signals.inFlight), count(row.signals.rate), ...(hasCache ? [percent(row.cache_hit_rate)] : []), row.why];
+  });
+  const heads = [["server"], ["state"], ["weight", "n"], ...(service.prefix_aware ? [["share of requests", "n"]] : []), ...objectives.map((objective) => [objective.label, "n"]), ...(showsMean ? [["mean latency", "n"]] : []),
+    ["in flight", "n"], ["requests/s", "n"], ...(hasCache ? [["cache hits", "n"]] : []), ["reason for the weight", "long"]];
+  const caption = `Routing is cache-aware, so the weight is not the share of the requests.${service.share_not_measured ? ` The share is not measured: ${service.share_not_measured}.` : ""}`;
+  return h("section", { class: "panel" }, h("h2", {}, "Servers"), table(heads, body, "servers", rows.map((row) => row.instance)), service.prefix_aware ? h("p", { class: "caption" }, caption) : null,
+    left > 0 ? h("button", { id: "all", click: () => { showAll = true; refresh(); } }, `Show ${left} more`) : null);
+}
+
+function detail(service, now, queues) {
+  document.title = `${service.policy} – Trimtab`;
+  const top = [h("a", { href: "#/", id: "back", class: "soft" }, "← all services"), h("h1", {}, service.policy, " ", service.mode === "observe" ? h("span", { class: "tag soft" }, "observe only") : null)];
+  if (!service.instances) return [...top, noteList(controllerNotes(service)), h("p", {}, "Waiting for the first evaluation.")];
+  if (service.mode === "observe") top.push(h("p", { class: "soft" }, "This policy only observes. The values show what it would do; ", h("code", {}, "mode: enforce"), " applies them."));
+  const notes = [...controllerNotes(service), ...notesOf(service)];
+  if (service.published_at && service.at - service.published_at > 3 * service.interval) {
+    notes.push({ is: "Stale weights:", tone: "wait", text: `The weights in Redis were published ${ago(service.published_at, now)}.` });
+  }
+  const moves = service.moves.map((move) => [clock(move.at), `${move.written ? "" : "not applied: "}${change(move)}`, move.why]);
+  const ahead = service.schedules.map((opening) => [opening.name, clock(opening.opens_at), clock(opening.closes_at), String(opening.min_replicas)]);
+  if (service.standing.is === "kept") top.push(notes.length ? h("p", {}, "The SLO is met.") : h("p", { class: "good" }, "No problems. The SLO is met."));
+  top.push(noteList(notes));
+  const figures = h("section", { class: "panel figures" }, service.slo.objectives.map((objective) => objectiveFigure(objective, service)), loadFigures(service), capacityFigure(service), demandFigure(service));
+  return [...top, figures, charts(service), ...service.gpu_pools.map(gpuPoolPanel),
+    h("div", { class: "stack" }, queuesPanel(queues, false), service.instances.length ? instances(service) : null,
+      h("section", { class: "panel" }, h("h2", {}, "Recent changes"), moves.length ? table([["time"], ["change"], ["reason", "long"]], moves, "changes", service.moves.map((move) => `${move.at}/${move.field}`)) : h("p", { class: "soft" }, "None since this process started.")),
+      ahead.length ? h("section", { class: "panel" }, h("h2", {}, "Schedules in the next 24 hours"), table([["name"], ["starts"], ["ends"], ["min replicas", "n"]], ahead)) : null)];
+}

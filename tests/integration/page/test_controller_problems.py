@@ -1,0 +1,211 @@
+"""The controller's dashboard in trouble, and while it is being used, in one Chromium tab."""
+
+from dataclasses import replace
+
+import pytest
+import structlog
+from support.decide.decide_world import instance, policy, published, snapshot
+from support.gpu_pool_ticks import play
+
+from lab.clock import VirtualClock
+from trimtab_common.errors import Fault
+from trimtab_common.policy.store import PolicySet, PolicyStore
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.problem import Problem
+from trimtab_controller.model.snapshot import Snapshot, Unknown
+from trimtab_controller.model.state import PolicyState
+from trimtab_controller.model.tick import TickReport, apply_outcomes
+from trimtab_controller.report.health import Health
+from trimtab_controller.report.http import HttpServer
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.recent_ticks import RecentTicks
+from trimtab_controller.report.tick_reporter import TickReporter
+
+POLICY = policy(routing={}, concurrency={"perInstance": 3}, slo={"latency": "1s"})
+KEY = POLICY.key
+TWO = [instance("a"), instance("b")]
+FILE = """\
+apiVersion: trimtab/v1
+kind: LoadPolicy
+metadata: {{name: {name}, namespace: {namespace}}}
+spec:
+  instances: {{selector: {{app: web}}}}
+  signals: {{preset: fastapi}}
+  routing: {{}}
+  slo: {{latency: {latency}}}
+"""
+
+
+class Dashboard:
+    """A controller's reporting and HTTP server, with real decisions, and a tab that shows it."""
+
+    def __init__(self, browser):
+        self.browser = browser
+        self.clock = VirtualClock(1_700_000_000.0)
+        self.history = RecentTicks(self.clock)
+        self.history.keep([POLICY])
+        self._reporter = TickReporter(structlog.get_logger(), Metrics(self.history), Health(15.0), ())
+        self._state = PolicyState()
+        self.server = HttpServer(("127.0.0.1", 0), self._reporter.metrics, self._reporter.health, self.history)
+        self.server.start()
+
+    def tick(self, servers, *, problems=(), outcomes=(), **seen):
+        self.clock.advance(15)
+        at = self.clock.time()
+        service = snapshot(servers, at=at, **{"published": published(6), **seen})
+        plan, self._state = decide(POLICY, service, self._state)
+        plans = apply_outcomes([plan], outcomes)
+        self._reporter.explain(TickReport(at, Snapshot(at, {KEY: service}, problems), plans, outcomes, acted={KEY}))
+
+    def open(self, place, width=1280):
+        self.browser.open(f"http://127.0.0.1:{self.server.port}/#/{place}", width)
+        return self.text()
+
+    def refresh(self):
+        self.browser.evaluate("window.isRefreshed = false; refresh().then(() => { window.isRefreshed = true; })")
+        self.browser.wait_for("window.isRefreshed")
+
+    def text(self):
+        return " ".join(self.browser.evaluate("document.body.innerText").split())
+
+    def each(self, selector, expression):
+        return self.browser.evaluate(f"[...document.querySelectorAll('{selector}')].map((node) => {expression})")
+
+
+@pytest.fixture
+def dashboard(browser):
+    with structlog.testing.capture_logs():
+        running = Dashboard(browser)
+        running.tick(TWO)
+        yield running
+    running.server.stop()
+
+
+BOTH_PAGES = pytest.mark.parametrize("place", ["", KEY], ids=["list", "service"])
+
+
+@BOTH_PAGES
+def test_a_rejected_edit_is_shown_with_its_line_and_the_version_in_force(dashboard, tmp_path, place):
+    store = PolicyStore(tmp_path)
+    namespace, name = KEY.split("/")
+    for latency in ("1s", "500"):
+        (tmp_path / "web.yaml").write_text(FILE.format(name=name, namespace=namespace, latency=latency))
+        dashboard.history.problems.record_policies(store.refresh())
+    text = dashboard.open(place)
+    assert "web.yaml:8: spec.slo.latency" in text
+    assert "The last good version is in force." in text
+    assert "No problems" not in text
+
+
+def test_a_rejected_file_is_shown_even_without_an_active_policy(dashboard):
+    dashboard.history.keep([])
+    dashboard.history.problems.record_policies(PolicySet(faults=(Fault("new.yaml", 7, "routng", "unknown field"),)))
+    assert "new.yaml:7: routng: unknown field. This policy is not in force." in dashboard.open("")
+
+
+@BOTH_PAGES
+def test_without_redis_the_page_has_the_published_limit_and_the_next_step(dashboard, place):
+    failed = Outcome(KEY, "publish", Result.FAILED, "connection refused", "Redis")
+    dashboard.tick([*TWO, instance("c")], outcomes=(failed,), published=Unknown("connection refused"))
+    text = dashboard.open(place)
+    assert "Redis is unavailable" in text
+    assert "--redis-url" in text
+    assert "Not published:" in text
+    assert "limit 6" in text
+
+
+@BOTH_PAGES
+def test_without_prometheus_the_page_has_the_true_age_of_its_data_and_the_next_step(dashboard, place):
+    problems = (Problem("Prometheus", "connection refused"),)
+    for _ in range(16):
+        dashboard.tick([], problems=problems, metrics_problem="connection refused", instances_complete=False)
+    text = dashboard.open(place)
+    assert "Stale data: the last metrics are from 4 min ago" in text
+    assert "--prometheus-url" in text
+
+
+@BOTH_PAGES
+def test_the_only_server_is_shown_as_down(dashboard, place):
+    dashboard.tick([replace(instance("a"), signals={}, unreachable=True)])
+    text = dashboard.open(place)
+    assert "Server down:" in text
+    assert "0 ready" in text
+    assert place or "1 service, 1 with other problems" in text
+
+
+def test_the_page_is_dimmed_when_the_controller_stops(dashboard):
+    assert "No problems" in dashboard.open(KEY)
+    assert dashboard.each("main", "getComputedStyle(node).opacity") == ["1"]
+    dashboard.server.stop()
+    dashboard.refresh()
+    assert "unreachable since" in dashboard.text()
+    assert float(*dashboard.each("main", "getComputedStyle(node).opacity")) < 1
+
+
+def test_a_large_change_of_weights_is_among_the_recent_changes(dashboard):
+    for _ in range(8):
+        dashboard.tick([instance("a", rate=5.0, cpu=0.95, latency=0.6), instance("b")], published=Unknown("not read"))
+    assert "weight a 50 % →" in dashboard.open(KEY).partition("Recent changes")[2]
+
+
+def test_servers_keep_their_rows_and_the_focus_while_their_weights_change(dashboard):
+    def tick(period):
+        slow = {"rate": 5.0, "cpu": 0.95, "latency": 0.15}
+        for _ in range(5):  # new servers have equal weights for a minute
+            dashboard.tick([instance(f"s{number}", **({} if number % period else slow)) for number in range(100)])
+
+    tick(3)
+    dashboard.open(KEY)
+    dashboard.browser.evaluate("document.getElementById('servers').focus()")
+    weights = dashboard.each("#servers td:nth-child(3)", "node.textContent")
+    tick(7)
+    dashboard.refresh()
+    assert dashboard.each("#servers td:nth-child(3)", "node.textContent") != weights
+    assert dashboard.each("#servers td:first-child", "node.textContent") == [f"s{number}" for number in range(50)]
+    assert dashboard.browser.evaluate("document.activeElement.id") == "servers"
+
+
+def test_going_back_from_a_service_returns_to_the_same_place_in_the_list(dashboard):
+    others = [
+        POLICY.model_copy(update={"metadata": POLICY.metadata.model_copy(update={"name": f"m{n}"})}) for n in range(30)
+    ]
+    dashboard.history.keep([POLICY, *others])
+    dashboard.open("")
+    dashboard.browser.evaluate(f"scrollTo(0, 900); document.getElementById('to-{KEY}').click()")
+    dashboard.browser.wait_for("document.getElementById('back') !== null")
+    dashboard.browser.evaluate("history.back()")
+    dashboard.browser.wait_for("document.querySelector('.service') !== null")
+    assert dashboard.browser.evaluate("scrollY") == 900
+
+
+def test_the_bar_of_weights_draws_every_server(dashboard):
+    dashboard.tick([instance(f"s{number}") for number in range(500)])
+    dashboard.open("")
+    widths = dashboard.each(".strip rect", "node.width.baseVal.value")
+    assert len(widths) == 500
+    assert min(widths) > 0
+
+
+def test_a_low_request_rate_is_not_shown_as_zero(dashboard):
+    dashboard.tick([instance("a", rate=0.04)])
+    assert "requests 0.04/s" in dashboard.open("")
+
+
+@pytest.mark.parametrize("place", ["models/nope", "100%"])
+def test_an_unknown_address_says_so_and_stops_loading(dashboard, place):
+    text = dashboard.open(place)
+    assert f"There is no active policy {place}." in text
+    assert "loading" not in text
+
+
+def test_every_field_has_a_label_on_a_phone(dashboard):
+    dashboard.open(KEY, 360)
+    labels = dashboard.each("#servers td", "getComputedStyle(node, '::before').content")
+    assert labels
+    assert "none" not in labels
+
+
+def test_a_gpu_pool_fits_a_phone(dashboard):
+    play(dashboard.history)
+    assert "the models need 3 more than the pool has" in dashboard.open("", 360)

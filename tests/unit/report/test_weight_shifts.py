@@ -1,0 +1,67 @@
+"""A large change of weights has a row on the dashboard and a line in the log, however slowly it comes."""
+
+import pytest
+import structlog
+
+from trimtab_controller.model.plan import Change, EndpointState, Plan, Publish, RankedEndpoint
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
+from trimtab_controller.model.tick import TickReport
+from trimtab_controller.report.health import Health
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.tick_reporter import TickReporter
+
+KEY = "models/web"
+
+
+def report(rankings, last_changes=()):
+    """Report a tick for each ranking in percent. Return the dashboard's rows, newest last, and the log."""
+    with structlog.testing.capture_logs() as logs:
+        reporter = TickReporter(structlog.get_logger(), Metrics(), Health(15.0), ())
+        for at, percents in enumerate(rankings, start=1):
+            rows = tuple(
+                RankedEndpoint("", name, 1, percent / 100, EndpointState.SERVING, 1.0, None, None, None, Code.Panic())
+                for name, percent in zip("abcdefgh", percents, strict=False)
+            )
+            changes = last_changes if at == len(rankings) else ()
+            plan = Plan(KEY, at, Publish(rows, None, False, 60.0), changes=changes)
+            snapshot = Snapshot(at, {KEY: ServiceSnapshot(KEY, at, ())})
+            reporter.explain(TickReport(at, snapshot, (plan,), acted=frozenset({KEY})))
+    moves = reporter.metrics.history.services[KEY].moves
+    return [(change.field, change.before, change.after) for _, _, change in moves], logs
+
+
+@pytest.mark.parametrize(
+    ("rankings", "largest", "row_count"),
+    [
+        pytest.param([(57, 43), (25, 75)], ("weight a", 0.57, 0.25), 2, id="at once"),
+        pytest.param([(a, 100 - a) for a in range(57, 24, -4)], ("weight a", 0.57, 0.37), 1, id="in small steps"),
+        pytest.param([(50, 50), (10, 57, 33)], ("weight a", 0.5, 0.1), 2, id="while a server is added"),
+        pytest.param([(20,) * 5, (1, 2, 3, 47, 47)], ("weight a", 0.2, 0.01), 3, id="only the largest three"),
+    ],
+)
+def test_a_large_change_has_a_row_and_one_log_line(rankings, largest, row_count):
+    rows, logs = report(rankings)
+    assert (rows[-1], len(rows)) == (largest, row_count)
+    assert [line["event"] for line in logs] == ["weights shifted"]
+    assert logs[0]["message"].startswith("{} {} -> {}".format(*largest))
+
+
+@pytest.mark.parametrize(
+    "rankings",
+    [
+        pytest.param([(57, 43), (45, 55)] * 10, id="noise"),
+        pytest.param([(50, 50), (25, 25, 25, 25), (50, 50)], id="the fleet grows and shrinks"),
+        pytest.param([(98, 2), (95, 5)], id="a tiny weight doubles"),
+        pytest.param([(50, 50), (), (10, 90)], id="after a scale to zero"),
+    ],
+)
+def test_other_changes_have_neither(rankings):
+    assert report(rankings) == ([], [])
+
+
+def test_a_change_that_its_decision_logs_is_not_logged_twice():
+    changes = (Change("weight a", 0.57, 0.25, Code.Panic()), Change("weight b", 0.43, 0.75, Code.Panic()))
+    rows, logs = report([(57, 43), (25, 75)], changes)
+    assert len(rows) == 2
+    assert [line["event"] for line in logs] == ["decision"]
