@@ -10,6 +10,9 @@ How work from queues is counted:
   server directly is only in that queue's `in_flight`, and `open_leased` says how much of that is counted here.
 - A task arrives when submitted, and is `running` until it ends, also in its server's queue. With stated or reported
   slots, both sums of seconds leave out its time in that queue.
+
+Each member of a combined batch arrives, ends and is late by itself. The batch is `running`, and adds to the seconds,
+as one request.
 """
 
 from __future__ import annotations
@@ -35,6 +38,9 @@ class TrafficTotals:
         completed_seconds: the part of that which belongs to `completions`, added when they end.
         late: the completions with a waiting caller that took longer than `slo.latency`, including their wait.
         returned_jobs: the refused jobs, which arrive again, and are not in `refusals`.
+        riders: the completions and failures that shared another request's call to a server.
+        overhead_seconds: the part of `busy_seconds` that larger batches would have shared.
+        waited_seconds: the time that `completions` have waited for a slot, at gateways that have combined requests.
     """
 
     since: float = 0.0
@@ -46,6 +52,9 @@ class TrafficTotals:
     completed_seconds: float = 0.0
     late: int = 0
     returned_jobs: int = 0
+    riders: int = 0
+    overhead_seconds: float = 0.0
+    waited_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

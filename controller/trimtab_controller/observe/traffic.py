@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -99,13 +100,10 @@ def _parse_totals(fields: Mapping[str, str]) -> TrafficTotals:
     def total(name: str) -> float:
         return parse_number(name, fields.get(name))
 
-    counts = ("arrivals", "completions", "failures", "refusals", "late", "returned_jobs")
-    return TrafficTotals(
-        since=total("since") / 1000.0,
-        busy_seconds=total("busy_seconds"),
-        completed_seconds=total("completed_seconds"),
-        **{name: int(total(name)) for name in counts},
-    )
+    counts = ("arrivals", "completions", "failures", "refusals", "late", "returned_jobs", "riders")
+    durations = ("busy_seconds", "completed_seconds", "overhead_seconds", "waited_seconds")
+    totals: dict[str, Any] = {name: int(total(name)) for name in counts} | {name: total(name) for name in durations}
+    return TrafficTotals(since=total("since") / 1000.0, **totals)
 
 
 def _combine(views: Sequence[ServerReport]) -> EndpointTraffic:

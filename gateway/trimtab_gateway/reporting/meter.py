@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass
 from math import inf
 from statistics import median_low
 
@@ -13,6 +14,7 @@ from trimtab_gateway.capacity.record import Source
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.pool.server import Server
+from trimtab_gateway.reporting.call_times import CallTimes
 from trimtab_gateway.reporting.task_meter import TaskMeter
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.runtime import http_status
@@ -34,6 +36,15 @@ LONGEST_SECONDS = 1800.0
 """The longest request is remembered for one to two of these periods."""
 
 
+@dataclass(slots=True)
+class _Batch:
+    """One call to a server for several requests. `answered_at` is set once it has succeeded."""
+
+    assignment: Assignment
+    size: int
+    answered_at: float | None = None
+
+
 class TrafficMeter:
     """The requests since the last report, and the open ones. Times are monotonic.
 
@@ -47,6 +58,10 @@ class TrafficMeter:
         self._pool = pool
         self._waiting: dict[Hashable, Request] = {}
         self._running: dict[Hashable, tuple[Request, Assignment]] = {}
+        self._members: dict[Hashable, tuple[Request, _Batch]] = {}  # of batches, while they hold no slot
+        self._batches: dict[Hashable, _Batch] = {}  # the running ones, by leader
+        self._call_times = CallTimes()
+        self._has_combined = False
         self._follow_ups: dict[Hashable, tuple[Request, Assignment]] = {}  # such as polls and event streams
         self._sockets: set[Hashable] = set()  # without a stated slot, nothing shows whether they work
         self._counts = defaultdict[str, float](float)
@@ -89,6 +104,34 @@ class TrafficMeter:
             self._expect_client(request, assignment, assignment.ticket.started)
             self.on_activity()
 
+    def record_batch_start(self, leader: Hashable, riders: Sequence[Hashable]) -> None:
+        """Note that waiting requests share the call of a request that has just started. They hold no slot."""
+        if leader not in self._running:
+            return
+        self._has_combined = True
+        batch = _Batch(self._running[leader][1], 1 + len(riders))
+        self._batches[leader] = batch
+        for key in riders:
+            if (request := self._waiting.pop(key, None)) is not None:
+                self._members[key] = request, batch
+
+    def record_batch_end(self, leader: Hashable, riders: Sequence[Hashable], *, succeeded: bool) -> None:
+        """Count the time of a batch whose assignment has finished. After a failure, its members wait again."""
+        batch = self._batches.pop(leader, None)
+        if batch is None:
+            return
+        request, assignment = self._running.pop(leader)
+        self._members[leader] = request, batch
+        ended_at = assignment.worked_until
+        self._add_busy_time(assignment, ended_at, is_socket=False)
+        members = [key for key in (leader, *riders) if key in self._members]
+        if succeeded:
+            batch.answered_at = ended_at
+            self._counts["riders"] += len(members) - 1
+            self._record_call(request, batch.size, ended_at - assignment.ticket.started)
+        else:
+            self._waiting.update((key, self._members.pop(key)[0]) for key in members)
+
     def record_refusal(self, key: Hashable) -> None:
         """Count a request that has waited in vain."""
         if request := self._waiting.get(key):
@@ -100,6 +143,12 @@ class TrafficMeter:
 
     def record_end(self, key: Hashable, arrived_at: float, now: float) -> None:
         """Count a request's outcome."""
+        if key in self._members:
+            self._record_member_end(*self._members.pop(key), arrived_at)
+        else:
+            self._record_lone_end(key, arrived_at, now)
+
+    def _record_lone_end(self, key: Hashable, arrived_at: float, now: float) -> None:
         is_socket = key in self._sockets
         self._sockets.discard(key)
         running = self._running.pop(key, None)
@@ -132,12 +181,39 @@ class TrafficMeter:
         elif status >= http_status.BAD_REQUEST:
             activity.rejected += status not in BUSY_STATUSES and status != ABORTED_STATUS
         elif not is_socket:
-            self._counts["completions"] += 1
             self._counts["completed_seconds"] += seconds
-            if request.traffic.has_caller:
-                activity.timed += 1
-                activity.timed_seconds += seconds
-                self._counts["late"] += answered_at - arrived_at > self._target_seconds
+            self._count_completion(request, assignment, arrived_at, answered_at)
+            if self._has_combined:
+                self._record_call(request, 1, seconds)
+
+    def _record_member_end(self, request: Request, batch: _Batch, arrived_at: float) -> None:
+        """Count a member of a batch as a request of its own, which took an equal share of the server's time."""
+        activity = self._activity[batch.assignment.engine.endpoint]
+        activity.finished += 1
+        if batch.answered_at is None:  # its client has left
+            self._counts["failures"] += 1
+            self._counts["riders"] += 1
+            return
+        seconds = (batch.answered_at - batch.assignment.ticket.started) / batch.size
+        activity.finished_seconds += seconds
+        self._counts["completed_seconds"] += seconds
+        self._count_completion(request, batch.assignment, arrived_at, batch.answered_at)
+
+    def _count_completion(
+        self, request: Request, assignment: Assignment, arrived_at: float, answered_at: float
+    ) -> None:
+        started_at = assignment.ticket.started
+        self._counts["completions"] += 1
+        if self._has_combined:
+            self._counts["waited_seconds"] += max(started_at - arrived_at, 0.0)
+        if request.traffic.has_caller:
+            activity = self._activity[assignment.engine.endpoint]
+            activity.timed += 1
+            activity.timed_seconds += answered_at - started_at
+            self._counts["late"] += answered_at - arrived_at > self._target_seconds
+
+    def _record_call(self, request: Request, members: int, seconds: float) -> None:
+        self._counts["overhead_seconds"] += self._call_times.record(request, members, seconds)
 
     def _expect_client(self, request: Request, assignment: Assignment, now: float) -> None:
         """Note how long a bound request's client may return. One with a task is done once it has fetched it."""
@@ -188,7 +264,8 @@ class TrafficMeter:
         report = GatewayReport(1, len(self._waiting), servers=dict(servers), longest_seconds=self._take_longest(now))
         report.transfers = self._uploads + len(self.downloads)
         report.slots, report.slots_source = _typical_slots(self._pool)
-        for request in (*self._waiting.values(), *(request for request, _ in self._running.values())):
+        started = (request for request, _ in (*self._running.values(), *self._members.values()))
+        for request in (*self._waiting.values(), *started):
             report.open_jobs += not request.traffic.has_caller
             report.open_leased += not request.traffic.takes_limit
         report.open_jobs += sum(engine.state.tasks.jobs for engine in self._pool.members.all_engines)

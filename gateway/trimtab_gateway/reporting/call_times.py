@@ -1,0 +1,74 @@
+"""Fits the time of a call to a server to the number of combined requests in it. This module is pure.
+
+    seconds = overhead + members x seconds per member
+
+Long inputs take longer and form smaller batches, so one line through all calls would show a gain that does not exist.
+Each route, model and power of two of the body's size therefore has its own line.
+"""
+
+from __future__ import annotations
+
+from math import sqrt
+
+from trimtab_gateway.request.headers import Request
+
+MEMORY_CALLS = 500
+"""About this many of the latest calls make up a line. More are less noisy, and follow a new revision later."""
+MIN_CALLS = 10
+"""Fewer calls cannot show how uncertain their line is."""
+SLOPE_DEVIATIONS = 2.0
+"""The standard errors that are added to the time per member. Fewer take noise for a gain, and remove replicas."""
+MAX_LINES = 256
+"""Bounds the memory, since clients choose the paths and the models."""
+
+
+class _Line:
+    """A least-squares fit that gradually forgets old calls."""
+
+    def __init__(self) -> None:
+        self._calls = 0
+        self._mean_members = 0.0
+        self._mean_seconds = 0.0
+        self._members_variance = 0.0
+        self._seconds_variance = 0.0
+        self._covariance = 0.0
+
+    def add(self, members: int, seconds: float) -> None:
+        self._calls = min(self._calls + 1, MEMORY_CALLS)
+        weight = 1.0 / self._calls
+        extra_members = members - self._mean_members
+        extra_seconds = seconds - self._mean_seconds
+        self._mean_members += weight * extra_members
+        self._mean_seconds += weight * extra_seconds
+        self._members_variance = (1.0 - weight) * (self._members_variance + weight * extra_members**2)
+        self._seconds_variance = (1.0 - weight) * (self._seconds_variance + weight * extra_seconds**2)
+        self._covariance = (1.0 - weight) * (self._covariance + weight * extra_members * extra_seconds)
+
+    @property
+    def overhead_seconds(self) -> float:
+        """The overhead that the calls prove; 0 unless they differ in size."""
+        if self._calls < MIN_CALLS or self._members_variance * self._calls < 1.0:
+            return 0.0
+        slope = self._covariance / self._members_variance
+        unexplained = max(self._seconds_variance - slope * self._covariance, 0.0)
+        slope += SLOPE_DEVIATIONS * sqrt(unexplained / (self._members_variance * (self._calls - 2)))
+        return max(self._mean_seconds - max(slope, 0.0) * self._mean_members, 0.0)
+
+
+class CallTimes:
+    """The lines of the kinds of request that have been combined."""
+
+    def __init__(self) -> None:
+        self._lines: dict[tuple[str, str, int], _Line] = {}
+
+    def record(self, request: Request, members: int, seconds: float) -> float:
+        """Add a successful call that began with this request, and return the time that did not depend on its size."""
+        kind = request.path, request.model, (request.body_bytes or request.content_length).bit_length()
+        if kind not in self._lines:
+            if members == 1:
+                return 0.0
+            if len(self._lines) >= MAX_LINES:
+                del self._lines[next(iter(self._lines))]
+            self._lines[kind] = _Line()
+        self._lines[kind].add(members, seconds)
+        return self._lines[kind].overhead_seconds
