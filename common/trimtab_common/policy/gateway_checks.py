@@ -37,8 +37,22 @@ def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
         yield ("spec", "concurrency", "queue"), f"{JOBS_QUEUE} is the queue of `jobs`; give the workers another name"
     for name in _fields_that_need_picker(spec):
         yield _BALANCER, f"`{name}` needs the picker; remove either it or `balancer: envoy`"
-    if not (spec.has_signals or isinstance(spec, StandaloneSpec)):
-        yield from _errors_without_signals(policy)
+    if not isinstance(spec, StandaloneSpec):  # flags may complete the policy of `serve`
+        yield from _combine_errors(spec)
+        if not spec.has_signals:
+            yield from _errors_without_signals(policy)
+
+
+def _combine_errors(spec: Spec) -> Iterator[tuple[Path, str]]:
+    """Yield what keeps the gateway from combining requests."""
+    routing = spec.routing
+    if routing is None or routing.balancer == "envoy":
+        return
+    if routing.combineLimit and not routing.combine:
+        yield ("spec", "routing", "combineLimit"), "has no effect without `combine: true`"
+    if routing.combine and not spec.stated_slots:
+        fix = "set `concurrency.perInstance`, without `queue`, `output`, `adaptive` or a higher `min`"
+        yield ("spec", "routing", "combine"), f"only requests that wait for a slot are combined: {fix}"
 
 
 def _errors_without_signals(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
@@ -71,6 +85,7 @@ def _fields_that_need_picker(spec: Spec) -> list[str]:
         "routing.prefill": routing.prefill is not None,
         "routing.timeout": routing.timeout is not None,
         "routing.sticky": routing.sticky is not None,
+        "routing.combine": routing.combine,
         "routing.prefixAware": routing.prefixAware is True,
         "routing.dataParallelSize": (routing.dataParallelSize or 1) > 1,
         "routing.offloadedCacheTokens": bool(routing.offloadedCacheTokens),

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, PrivateAttr, model_validator
 
-from trimtab.contract import MAX_ENGINES, MAX_PREFILL_MIN_BYTES
+from trimtab.contract import DEFAULT_COMBINE_LIMIT, MAX_COMBINE_LIMIT, MAX_ENGINES, MAX_PREFILL_MIN_BYTES
 from trimtab_common.policy.assumed_slo import assume_llm_targets
 from trimtab_common.policy.base import (
     DNS_NAME,
@@ -137,6 +137,15 @@ class Routing(Section):
     )
     sticky: Literal["cookie", "address"] | None = Field(
         None, description="Keep each client of the gateway on one server, by a cookie or by its IP address."
+    )
+    combine: bool = Field(
+        False,
+        description="Send waiting embedding and prediction requests to a server as one list. It needs slots "
+        "(`concurrency.perInstance`), and declares those routes safe to repeat. Test it with `trimtab compare "
+        "--combine`.",
+    )
+    combineLimit: Annotated[int, Field(ge=2, le=MAX_COMBINE_LIMIT)] | None = Field(
+        None, description=f"With `combine`: the most inputs in one batch. Default: {DEFAULT_COMBINE_LIMIT}."
     )
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 
+from trimtab.contract import MAX_COMBINE_LIMIT
+
 MAX_SLOTS = 10_000
 """As for a policy's `concurrency.perInstance`."""
 
@@ -18,9 +20,18 @@ class AppendToList(argparse.Action):
 
 def parse_slots(text: str) -> int:
     """Return the value of `--slots`, `--concurrency` or `--answer-tokens`."""
+    return _parse_count(text, 1, MAX_SLOTS)
+
+
+def parse_combine_limit(text: str) -> int:
+    """Return the value of `--combine-limit`."""
+    return _parse_count(text, 2, MAX_COMBINE_LIMIT)
+
+
+def _parse_count(text: str, lowest: int, highest: int) -> int:
     digits = text.strip()
-    if not (digits.isdecimal() and len(digits) < 10 and 1 <= int(digits) <= MAX_SLOTS):
-        raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {MAX_SLOTS}, found {text[:40]!r}")
+    if not (digits.isdecimal() and len(digits) < 10 and lowest <= int(digits) <= highest):
+        raise argparse.ArgumentTypeError(f"expected a whole number from {lowest} to {highest}, found {text[:40]!r}")
     return int(digits)
 
 

@@ -6,10 +6,12 @@ import argparse
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from trimtab.contract import DEFAULT_COMBINE_LIMIT
 from trimtab_common.settings import env_var_name
 from trimtab_gateway.commands.option_values import (
     AppendToList,
     parse_address,
+    parse_combine_limit,
     parse_duration,
     parse_slots,
     parse_wait_seconds,
@@ -79,6 +81,18 @@ OPTIONS = {
             "the requests that each server runs at once, unless it is an LLM engine; the others wait in the gateway",
             only=SERVE,
             type=parse_slots,
+        ),
+        Option(
+            "--combine",
+            "send waiting embedding and prediction requests to a server as one list; needs --slots",
+            only=SERVE,
+            action="store_true",
+        ),
+        Option(
+            "--combine-limit N",
+            f"the most inputs in one such list; default: {DEFAULT_COMBINE_LIMIT}",
+            only=SERVE,
+            type=parse_combine_limit,
         ),
         Option(
             "--replace",

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import lru_cache
 
 from trimtab_gateway.profiles.catalog import Profiles
+from trimtab_gateway.profiles.combine_rules import CombineRule
+from trimtab_gateway.profiles.patterns import normalize
 from trimtab_gateway.profiles.profile import Profile, StateRules
-from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE, Route, RouteClass
+from trimtab_gateway.profiles.routes import CACHED_PATHS, MAX_CACHED_CHARACTERS, UNKNOWN_ROUTE, Route, RouteClass
 from trimtab_gateway.request.headers import Classification, Request
 from trimtab_gateway.request.ids import ids_in_url
 from trimtab_gateway.request.open_streams import OpenStreams
@@ -18,6 +21,15 @@ def may_run_model(route: Route, method: str, *, is_llm: bool) -> bool:
     if route is UNKNOWN_ROUTE and is_llm:
         return method == "POST"
     return route.route_class is RouteClass.INFERENCE and method not in ("HEAD", "OPTIONS")
+
+
+@lru_cache(CACHED_PATHS)
+def _find_combine_rules(profiles: tuple[Profile, ...], path: str) -> tuple[CombineRule, ...]:
+    """Return these profiles' rules for a path, or none if any of the servers batches by itself."""
+    if any(profile.batches for profile in profiles):
+        return ()
+    path = normalize(path)
+    return tuple(rule for profile in profiles for rule in profile.combine_rules if rule.matches(path))
 
 
 class ServiceRoutes:
@@ -36,6 +48,7 @@ class ServiceRoutes:
         self.table = catalog.routes_for(self.profiles)
         self.has_allowlist = False
         self.state = catalog.http.state
+        self._combine_profiles: tuple[Profile, ...] = (catalog.http,)
         self.histories = RouteHistories()
         self.open_streams = OpenStreams()
 
@@ -50,6 +63,7 @@ class ServiceRoutes:
         self.has_allowlist = lists_models or any(profile.has_allowlist for profile in applied)
         by_precedence = sorted(applied, key=lambda profile: (profile.is_generic, profile.name))
         self.state = next((each.state for each in by_precedence if each.state != StateRules()), StateRules())
+        self._combine_profiles = (*(each for each in by_precedence if each is not catalog.http), catalog.http)
 
     @property
     def is_guarded(self) -> bool:
@@ -61,6 +75,14 @@ class ServiceRoutes:
         if request.classification is None:
             request.classification = self._classify(request)
         return request.classification
+
+    def combine_rules(self, request: Request) -> tuple[CombineRule, ...]:
+        """Return the rules by which a request could be combined. The first whose input its body has applies."""
+        if request.method != "POST" or len(request.path) > MAX_CACHED_CHARACTERS:
+            return ()
+        if not self.classify(request).route.may_combine:
+            return ()
+        return _find_combine_rules(self._combine_profiles, request.path)
 
     def _classify(self, request: Request) -> Classification:
         method = request.method

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from trimtab_gateway.engines.readers import build_reader
+from trimtab_gateway.profiles.combine_rules import DEFAULT_SHARED_KEYS, CombineRule
 from trimtab_gateway.profiles.outcome import OutcomeRules, as_text
 from trimtab_gateway.profiles.patterns import RoutePattern
 from trimtab_gateway.profiles.profile import (
@@ -58,6 +59,7 @@ def build_profile(document: Document, *, lists_models: bool) -> Profile:
         name=document["name"],
         title=document.get("title", document["name"]),
         is_llm=is_llm,
+        batches=document.get("batches", is_llm),
         stops_on_disconnect=document.get("stopsOnDisconnect", is_llm),
         keeps_connections=document.get("keepsConnections", False),
         lists_models=lists_models,
@@ -74,6 +76,7 @@ def build_profile(document: Document, *, lists_models: bool) -> Profile:
         cache=_build_cache(document.get("cache", {})),
         state=_build_state(document.get("state", {})),
         own_routes=RouteTable(map(_build_route, document.get("routes", ()))),
+        combine_rules=tuple(map(_build_combine_rule, document.get("combine", ()))),
     )
 
 
@@ -131,6 +134,19 @@ def _build_outcome(fields: Document) -> OutcomeRules:
     )
 
 
+def _build_combine_rule(fields: Document) -> CombineRule:
+    return CombineRule(
+        patterns=tuple(map(RoutePattern, fields["match"])),
+        input_keys=tuple(fields["input"].split(".")),
+        output_key=fields["output"],
+        is_text=fields.get("text", False),
+        index_key=fields.get("index", ""),
+        usage_keys=tuple(fields.get("usage", ())),
+        shared_keys=frozenset(fields.get("shared", DEFAULT_SHARED_KEYS)),
+        unless_keys=tuple(tuple(key.split(".")) for key in fields.get("unless", ())),
+    )
+
+
 def _build_route(fields: Document) -> Route:
     route_class = RouteClass(fields["class"])
     is_command = route_class is RouteClass.COMMAND
@@ -152,6 +168,7 @@ def _build_route(fields: Document) -> Route:
         by_address=fields.get("byAddress", False),
         is_full_duplex=fields.get("fullDuplex", False),
         is_repeatable=fields.get("repeatable", False),
+        forbids_repeats=fields.get("repeatable") is False,
         refuses_before_work=fields.get("refusesBeforeWork", False),
         state_field=fields.get("stateField", ""),
     )

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from trimtab_gateway.engines.readers import Reader
+from trimtab_gateway.profiles.combine_rules import CombineRule
 from trimtab_gateway.profiles.routes import RouteTable
 
 HTTP = "http"
@@ -102,6 +103,7 @@ class Profile:
     """One kind of server.
 
     Attributes:
+        batches: whether it batches predictions across requests, so that the gateway combines none.
         lists_models: whether it has `GET /v1/models`, because it is or extends the profile `openai`.
         has_allowlist: whether an application's key gets only the routes that are listed.
         poll_path: the page that `reader` parses; empty if there is none.
@@ -112,6 +114,7 @@ class Profile:
     name: str
     title: str
     is_llm: bool
+    batches: bool
     stops_on_disconnect: bool
     keeps_connections: bool
     lists_models: bool
@@ -128,6 +131,7 @@ class Profile:
     cache: CacheRules
     state: StateRules
     own_routes: RouteTable
+    combine_rules: tuple[CombineRule, ...]
 
     def __repr__(self) -> str:
         return f"<Profile {self.name}>"

@@ -52,6 +52,7 @@ class Route:
 
     Attributes:
         is_listed: whether the server is known to have them. Otherwise they are only a convention of servers.
+        forbids_repeats: whether the profile says `repeatable: false`, and does not merely omit it.
     """
 
     route_class: RouteClass
@@ -70,6 +71,7 @@ class Route:
     starts_session: bool = True
     by_address: bool = False
     is_repeatable: bool = False
+    forbids_repeats: bool = False
     refuses_before_work: bool = False
     is_full_duplex: bool = False
     state_field: str = ""
@@ -79,6 +81,12 @@ class Route:
     def has_task_status(self) -> bool:
         """Whether they start a task that a job can follow to its end."""
         return self.outcome is not None and bool(self.outcome.path)
+
+    @property
+    def may_combine(self) -> bool:
+        """Whether their requests are plain predictions, which may run again after a failed batch."""
+        leaves_state = self.issues or self.issues_files or self.starts_task
+        return self.route_class is RouteClass.INFERENCE and not (self.forbids_repeats or leaves_state or self.outcome)
 
     @property
     def needs_admin(self) -> bool:

@@ -8,12 +8,19 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Field, PositiveInt, model_validator
 
 from trimtab_common.policy.base import DNS_NAME, Section
+from trimtab_gateway.profiles.combine_rules import DEFAULT_SHARED_KEYS
 from trimtab_gateway.profiles.outcome import PLACEHOLDER
 from trimtab_gateway.profiles.patterns import RoutePattern
 
 
 def _check_route(text: str) -> str:
     RoutePattern(text)
+    return text
+
+
+def _check_post(text: str) -> str:
+    if "POST" not in RoutePattern(text).methods:
+        raise ValueError("only POST requests are combined")
     return text
 
 
@@ -47,6 +54,8 @@ Values = Annotated[list[str | bool | int], _ONE_OR_MORE]
 PagePath = Annotated[str, AfterValidator(_check_path)]
 Regex = Annotated[str, Field(max_length=500), AfterValidator(_check_regex)]
 RouteText = Annotated[str, Field(max_length=300), AfterValidator(_check_route)]
+PostRoute = Annotated[RouteText, AfterValidator(_check_post)]
+Key = Annotated[str, Field(pattern=r"^[^.\s]+(\.[^.\s]+)*$")]
 
 
 class ModelTest(Section):
@@ -263,6 +272,31 @@ class RouteGroup(Section):
         return self
 
 
+class Combine(Section):
+    """Routes that accept a list of inputs, so that `--combine` can send several requests as one."""
+
+    match: Annotated[list[PostRoute], Field(min_length=1), _ONE_OR_MORE] = Field(
+        description="Their paths, such as `POST /classify`."
+    )
+    input: Key = Field(description="The key of the request's list of inputs, such as `data.rows`.")
+    output: str = Field(min_length=1, description="The response's top-level list, with one output for each input.")
+    text: bool = Field(False, description="Whether only strings are combined, and a lone string is one input.")
+    index: str | None = Field(None, min_length=1, description="The field that numbers each output.")
+    usage: Names = Field([], description="The response's top-level counts, or objects of counts. They are divided.")
+    shared: Names = Field(
+        list(DEFAULT_SHARED_KEYS),
+        description="The response's other top-level fields, which every client may see. With any further field, "
+        "each request is sent again alone.",
+    )
+    unless: Annotated[list[Key], _ONE_OR_MORE] = Field([], description="The keys with which a request goes alone.")
+
+    @model_validator(mode="after")
+    def _check_output(self) -> Self:
+        if self.output in self.usage or ("shared" in self.model_fields_set and self.output in self.shared):
+            raise ValueError(f"{self.output} holds the outputs; remove it from usage and shared")
+        return self
+
+
 class ServerProfile(Section):
     """The description of one kind of model server."""
 
@@ -274,6 +308,9 @@ class ServerProfile(Section):
         None, description="The profile to start from. A server with `/v1/models` needs `openai` or an engine's."
     )
     llm: bool = Field(False, description="Whether it is an LLM engine, to which `--slots` does not apply.")
+    batches: bool | None = Field(
+        None, description="Whether it batches embeddings across requests, so that none are combined. Default: `llm`."
+    )
     stopsOnDisconnect: bool | None = Field(
         None, description="Whether it stops a request whose client has left, which frees the slot. Default: `llm`."
     )
@@ -290,3 +327,6 @@ class ServerProfile(Section):
     cache: Cache | None = Field(None, description="How it caches prompts.")
     state: State | None = Field(None, description="What it holds between requests.")
     routes: list[RouteGroup] = Field([], description="Its routes. The first match applies, before inherited ones.")
+    combine: list[Combine] = Field(
+        [], description="What `--combine` may combine. The first rule whose input a request has applies."
+    )

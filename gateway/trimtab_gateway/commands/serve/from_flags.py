@@ -17,7 +17,7 @@ from trimtab_gateway.pool.settings import ServiceSettings
 from trimtab_gateway.standalone.fleet import ServerKind, SettingsByKind
 
 TARGETS = ("ttft", "itl", "latency")
-PICKER_OPTIONS = ("slo", "slots", "sticky", "timeout", "prefill", "decode", "prefix_key_file")
+PICKER_OPTIONS = ("slo", "combine", "slots", "sticky", "timeout", "prefill", "decode", "prefix_key_file")
 _IGNORES_LLM_TARGETS = "ttft and itl are not enforced, because its servers are not LLMs; state a latency target"
 _IGNORES_SLOTS = (
     "--slots does not apply to an LLM engine, which batches; state its slots as concurrency.perInstance "
@@ -39,6 +39,7 @@ def describe_service(written: StandaloneSpec, flags: argparse.Namespace, *, is_o
     slots = _slots_from_flag(written, flags.slots, is_own=is_own)
     spec = written.for_servers(are_llms=written.is_llm)  # a token target from a flag makes no server an LLM
     spec = spec.model_copy(update={"slo": Slo.model_construct(**targets), "routing": _routing(written, flags)})
+    _check_combining(spec, flags, has_slots=bool(slots or spec.stated_slots))
     return {kind: _describe_for(kind, spec, slots, may_hold=not flags.no_admission) for kind in ServerKind}
 
 
@@ -89,6 +90,8 @@ def _routing(written: StandaloneSpec, flags: argparse.Namespace) -> Routing:
     routing = written.routing or Routing.model_construct()
     changes = {
         "sticky": routing.sticky or flags.sticky,
+        "combine": routing.combine if "combine" in routing.model_fields_set else flags.combine,
+        "combineLimit": routing.combineLimit or flags.combine_limit,
         "prefillMinBytes": flags.prefill_min_bytes,
         "prefillSidecar": flags.prefill_sidecar,
     }
@@ -124,6 +127,24 @@ def _check_flags(flags: argparse.Namespace) -> None:
         raise ConfigError("--prefill-min-bytes cannot be negative")
 
 
+def _check_combining(spec: StandaloneSpec, flags: argparse.Namespace, *, has_slots: bool) -> None:
+    """Raise `ConfigError` if a setting for combining could not take effect."""
+    routing = spec.routing or Routing.model_construct()
+    if not routing.combine:
+        if routing.combineLimit and not flags.combine:
+            limit = "--combine-limit" if flags.combine_limit else "the policy's routing.combineLimit"
+            raise ConfigError(f"{limit} has no effect without --combine or routing.combine")
+        return
+    setting = "--combine" if flags.combine else "the policy's routing.combine"
+    if flags.no_admission:
+        raise ConfigError(f"{setting} has no effect with --no-admission; leave out one of them")
+    if not has_slots:
+        raise ConfigError(
+            f"{setting} needs slots, because only waiting requests are combined; add --slots N, or a policy's "
+            "concurrency.perInstance without queue, output, adaptive or a higher min"
+        )
+
+
 def _check_balancer(written: StandaloneSpec, flags: argparse.Namespace) -> None:
     """Raise `ConfigError` if the balancing is left to Envoy, and a flag or the policy needs the picker."""
     routing = written.routing or Routing.model_construct()
@@ -131,7 +152,7 @@ def _check_balancer(written: StandaloneSpec, flags: argparse.Namespace) -> None:
         return
     cause = "the policy's routing.balancer: envoy" if routing.balancer else "--balancer=envoy"
     given = [f"--{name.replace('_', '-')}" for name in PICKER_OPTIONS if getattr(flags, name)]
-    given += [f"the policy's routing.{name}" for name in ("timeout", "sticky") if getattr(routing, name)]
+    given += [f"the policy's routing.{name}" for name in ("timeout", "sticky", "combine") if getattr(routing, name)]
     if given:
         raise ConfigError(f"{given[0]} needs the picker; leave out either it or {cause}")
     if (written.slo.sets_latency_target or written.admission or written.concurrency) and not flags.no_admission:

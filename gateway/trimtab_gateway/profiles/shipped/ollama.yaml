@@ -4,6 +4,7 @@ kind: ServerProfile
 name: ollama
 extends: openai
 llm: true
+batches: false # it embeds one request at a time
 recognise:
   model: { owner: library } # the default namespace
   pages:
