@@ -84,6 +84,7 @@ class PickerServer:
     def __init__(self, shared: Shared, *, names_server: bool = False) -> None:
         self._news = asyncio.Event()
         self.directory = Directory(shared)
+        shared.has_combining_service = lambda: any(service.pool.settings.combine for service in self.directory)
         self.directory.on_change = self._news.set
         self.tasks = BackgroundTasks()
         self.picker = Picker(self.directory, names_server=names_server)

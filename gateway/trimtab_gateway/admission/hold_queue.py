@@ -13,7 +13,7 @@ from operator import attrgetter
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.prompt import Prompt
-from trimtab.contract import Admission
+from trimtab.contract import DEFAULT_COMBINE_LIMIT, Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.dispatch import SEARCHES_PER_ROUND, Dispatcher
@@ -29,6 +29,7 @@ from trimtab_gateway.admission.terms import Terms
 from trimtab_gateway.admission.wait_causes import record_causes
 from trimtab_gateway.admission.wait_plan import expected_server_seconds, plan_wait
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Room, Waiter
+from trimtab_gateway.combining.batch import Share
 from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.reporting.meter import TrafficMeter
@@ -117,7 +118,7 @@ class HoldQueue:
     def job_slots(self) -> int:
         """How many jobs this gateway should have open so that no server idles."""
         rules = self.terms.job_rules
-        return self.jobs.slots(rules, self.terms.limit_under(rules))
+        return self.jobs.slots(rules, self.terms.limit_under(rules)) * self.jobs.per_slot
 
     def protects_requests(self, now: float) -> bool:
         """Return whether this gateway has recently had a request that is not of low priority."""
@@ -194,6 +195,9 @@ class HoldQueue:
             self._release(waiter)
             return
         waiter.need = need
+        if not waiter.traffic.has_caller and not waiter.request.failed_on:
+            input_limit = self.pool.settings.combine_limit or DEFAULT_COMBINE_LIMIT
+            self.jobs.per_slot = 1 if waiter.part is None else waiter.part.count_per_batch(input_limit)
         waiter.bypasses_limit = need is Need.LEARNED_SLOT and self.terms.limit is not None
         waiter.prompt = prompt
         now = self._clock.monotonic()
@@ -257,6 +261,30 @@ class HoldQueue:
             return
         self._drop(waiter, reason)
         waiter.held.on_refused(reason, self._retry_after(waiter, reason))
+
+    def lend(self, riders: Sequence[Waiter]) -> None:
+        """Leave requests out of the rounds while they are in another request's batch. Each needs `take_back`."""
+        now = self._clock.monotonic()
+        for waiter in riders:
+            del self._awaiting_permits[waiter]
+            self.tally.record_end_of_wait(waiter)
+            waiter.request.reasons.record_wait(None, now)
+
+    def take_back(self, waiter: Waiter, share: Share | None) -> None:
+        """Let a lent request go on with its share, or wait for a slot of its own, with its old rank and deadline."""
+        if waiter.is_decided:
+            return
+        if share is None:
+            waiter.part = None
+            self._hold(waiter, self._awaiting_permits)
+            return
+        sent_at = share.assignment.ticket.started
+        waiter.is_decided = True
+        waiter.share = share
+        waiter.permit = Permit(sent_at, waiter.work)
+        self._tenants_of(waiter).record_admission(waiter.tenant, waiter.work, self._clock.monotonic())
+        self.tally.record_admission(waiter, sent_at)
+        waiter.held.on_admitted("")
 
     # Events
 

@@ -34,6 +34,7 @@ class Jobs:
         are_tasks: whether the last one holds its slot until a task ends.
         has_foreground: whether they share the servers with interactive requests.
         running_elsewhere: the jobs that other gateways had on the serving servers in the last round.
+        per_slot: how many like the last one fit into a batch.
         were_seen: whether this gateway has ever had one for the service.
     """
 
@@ -44,6 +45,7 @@ class Jobs:
         self.running = tally.in_flight[JOB]
         self.running_elsewhere = 0
         self.were_seen = False
+        self.per_slot = 1
 
     @property
     def on_servers(self) -> int:

@@ -142,7 +142,8 @@ class Ledger:
         self.has_task_jobs |= is_task_job(self._pool, waiter.request)
 
     def record_route(self, waiter: Waiter, endpoint: str) -> None:
-        """Note the server to which a request has been sent."""
+        """Note the server to which a request has been sent. One whose batch has failed is sent twice."""
+        self._forget_route(waiter)
         waiter.endpoint = endpoint
         if waiter.has_slot and not waiter.bypasses_limit:
             name = endpoint + LIMIT
@@ -151,6 +152,9 @@ class Ledger:
     def free(self, waiter: Waiter) -> None:
         """Give a request's slots back."""
         self._count(waiter, -1)
+        self._forget_route(waiter)
+
+    def _forget_route(self, waiter: Waiter) -> None:
         if waiter.endpoint and waiter.has_slot and not waiter.bypasses_limit:
             name = waiter.endpoint + LIMIT
             self.held_by_server[name] -= 1

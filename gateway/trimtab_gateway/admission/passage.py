@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import NoReturn, Protocol, Self
 
@@ -43,6 +44,7 @@ class Passage:
     Attributes:
         has_succeeded: whether the server has answered with a 2xx status.
         busy_seconds: how long the permit outlasts the block, because the server goes on without its client.
+        batch: the one that uses the request's slot, until it ends.
     """
 
     waiter: Waiter
@@ -54,13 +56,17 @@ class Passage:
         self._decision: Promise[str | Answer] = Promise()  # ends the current wait
         self.has_succeeded = self._has_left = False
         self.busy_seconds = 0.0
+        self.batch: asyncio.Task[None] | None = None
 
     def __enter__(self) -> Self:
         self.waiter = self._queue.arrive(self, self._request)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if not self._has_left:
+        if self.batch is not None:  # the client has left, and the batch goes on for the others
+            leave = partial(self._queue.leave, self.waiter, succeeded=False)
+            self.batch.add_done_callback(lambda _: leave())
+        elif not self._has_left:
             release_later(self.busy_seconds, partial(self._queue.leave, self.waiter, succeeded=self.has_succeeded))
         del self.waiter  # it refers back to this object, which would otherwise wait for the garbage collector
 

@@ -12,6 +12,8 @@ from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
 from trimtab_gateway.admission.tenants import WORK_PER_REQUEST_BYTES, Tenant
+from trimtab_gateway.combining.batch import Share
+from trimtab_gateway.combining.part import Part
 from trimtab_gateway.engines.decoding import SMALL_BATCH
 from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.request.headers import Request
@@ -184,6 +186,8 @@ class Waiter:
         searches_at: when it may search again.
         engine: the one to which it was admitted, if admission chose it.
         endpoint: the server that it has been sent to; empty before that.
+        part: its inputs, while it may join a batch.
+        share: its response, once a batch has brought it.
     """
 
     held: HeldRequest
@@ -212,6 +216,8 @@ class Waiter:
     endpoint: str = ""
     permit: Permit | None = None
     remote_prefill: RemotePrefill | None = None
+    part: Part | None = None
+    share: Share | None = None
 
     @property
     def holds_limit_slot(self) -> bool:

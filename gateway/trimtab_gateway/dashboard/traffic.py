@@ -113,6 +113,7 @@ class TrafficSummary(NamedTuple):
     wait_seconds: float | None = None
     server_seconds: float | None = None
     job_attempts_per_second: float | None = None
+    batch_size: float | None = None
 
 
 def subtract_counts(counts: Mapping[K, int], part: Mapping[K, int]) -> dict[K, int]:
@@ -133,9 +134,11 @@ def measure_traffic(counted: Sample, seconds: float) -> TrafficSummary:
         return TrafficSummary()
     reported = counted.reported_work()
     work = EngineWork(*map(sum, zip(*reported, strict=True)))
+    batches = sum(metrics.batches for metrics in counted.servers.values())
     return TrafficSummary(
         requests_per_second=counted.client_requests / seconds,
         job_attempts_per_second=counted.job_attempts / seconds,
+        batch_size=sum(metrics.combined for metrics in counted.servers.values()) / batches if batches else None,
         refused_per_second=sum(counted.refused.values()) / seconds,
         output_tokens_per_second=work.output_tokens / seconds if reported else None,
         ttft_seconds=counted.ttft_seconds.quantile(QUANTILE),

@@ -70,6 +70,7 @@ class Proxy:
         upload_id: the name under which the proxy reports the size of the body; empty if it does not.
         reports_upload_end: whether it is also going to report that the body is complete, or fills its buffer.
         inline_body: a small body that has come with the headers; empty if there is none.
+        whole_request: all headers and the body, if `combine.lua` has sent them.
         may_route_alone: whether it is the bundled Envoy, and would no longer send this request to the picker.
     """
 
@@ -82,6 +83,7 @@ class Proxy:
         self.phase: replies.Phase = "request_headers"
         self.upload_id = ""
         self.inline_body = b""
+        self.whole_request: tuple[bytes, bytes] | None = None
         self.may_route_alone = self.reports_upload_end = False
         self.facts = Facts()
         self._extended_phase: replies.Phase | None = None
@@ -136,6 +138,11 @@ class Proxy:
             body = a2b_base64(upload["body"].string_value)
             if len(body) == request.content_length:  # otherwise a later filter has changed it, such as a decompressor
                 self.inline_body = body
+        if "headers" in upload:
+            body = (
+                a2b_base64(upload["combinable_body"].string_value) if "combinable_body" in upload else self.inline_body
+            )
+            self.whole_request = a2b_base64(upload["headers"].string_value), body
         request.client_address = upload["client"].string_value if "client" in upload else _forwarded_for(headers)
         request.cookies = upload["cookies"].string_value if "cookies" in upload else headers.get("cookie", "")
         if self.picker.directory.shared.has_authenticated_tenants:
@@ -225,6 +232,8 @@ class Proxy:
         if facts.assignment is not None:
             fields["server"] = facts.assignment.engine.name
             fields["chosen_by"] = facts.assignment.chosen_by or ""
+        if facts.batch_size:
+            fields["batch_size"] = facts.batch_size
         if facts.prefill_server is not None:
             fields["prefill_server"] = facts.prefill_server
         if facts.policy != UNKNOWN_SERVICE:

@@ -30,7 +30,7 @@ OUTLIER_DETECTION = {
 BUFFER_LIMIT_BYTES = 1 << 20
 """The largest body that is kept for a retry. It is low because the picker does not account for this memory."""
 
-_PICKER_FILTERS = (EXT_PROC, "envoy.filters.http.lua", "prefill.lua")
+_PICKER_FILTERS = (EXT_PROC, "envoy.filters.http.lua", "prefill.lua", "combine.lua")
 _CONNECTION_FILTERS = ("connection_pool", "attempts.lua")
 """These need the picker's choice. Without it, each concurrent request would keep a connection to every server."""
 _SKIPPED_UNTIL_REMATCHED = {

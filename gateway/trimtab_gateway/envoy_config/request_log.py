@@ -43,7 +43,7 @@ FIELDS = {
     "attempts": "%UPSTREAM_REQUEST_ATTEMPT_COUNT%",
     "wait_ms": _fact("wait_ms"),
     "duration_ms": "%DURATION%",
-    **{name: _fact(name) for name in ("policy", "model", "server", "ttft_ms", "waited_for", "chosen_by")},
+    **{name: _fact(name) for name in ("policy", "model", "server", "ttft_ms", "waited_for", "chosen_by", "batch_size")},
     **{name: _fact(name) for name in ("input_tokens", "cached_tokens", "output_tokens")},
     **{name: _fact(name) for name in ("prefill_server", "prefill_status", "prefill_ms")},
 }

@@ -145,6 +145,22 @@ def _server_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:
     text = "The part of the server's KV cache that requests hold."
     yield _load_gauge("kv_cache_usage_ratio", text, servers, lambda load: load.kv_usage)
     yield from _slot_metrics(servers)
+    yield from _batch_metrics(servers)
+
+
+def _batch_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:
+    """Yield the batches of the servers that have had any."""
+    labels = ["policy", "server"]
+    text = "The requests in each successful batch of --combine."
+    sizes = SummaryMetricFamily(f"{PREFIX}server_batch_requests", text, labels=labels)
+    text = "Batches whose requests had to go alone."
+    failed = CounterMetricFamily(f"{PREFIX}server_failed_batches_total", text, labels=labels)
+    for server in servers:
+        totals = server.totals
+        if totals.batches or totals.failed_batches:
+            sizes.add_metric(server.labels, totals.batches, totals.combined)
+            failed.add_metric(server.labels, totals.failed_batches)
+    yield from (sizes, failed)
 
 
 def _slot_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:

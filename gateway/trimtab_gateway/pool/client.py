@@ -10,7 +10,7 @@ import asyncio
 import os
 import re
 import ssl
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from http import HTTPStatus
 from string import punctuation
@@ -49,12 +49,17 @@ class TooLarge(ClientError):
 
 
 class Response(NamedTuple):
-    """A response, with the names of its headers in lower case. A truncated body has exactly the allowed size."""
+    """A response, with the names of its headers in lower case. A truncated body has exactly the allowed size.
+
+    Attributes:
+        header_lines: the same headers in their order, with each value of a repeated one.
+    """
 
     status: int
     headers: Mapping[str, str]
     body: bytes
     is_truncated: bool = False
+    header_lines: Sequence[tuple[str, str]] = ()
 
 
 class Connection:
@@ -107,14 +112,15 @@ class Connection:
         is_reusable = False
         try:
             writer.write(message)
-            status, headers = await _read_head(reader)
+            status, lines = await _read_head(reader)
             while status < HTTPStatus.OK:
-                status, headers = await _read_head(reader)
+                status, lines = await _read_head(reader)
+            headers = dict(lines)
             has_body = method != "HEAD" and status not in (HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED)
             body = await _read_body(reader, headers, self._max_bytes + 1) if has_body and self._max_bytes else b""
             is_truncated = len(body) > self._max_bytes or not self._max_bytes
             is_reusable = not is_truncated and headers.get("connection", "").lower() != "close"
-            return Response(status, headers, body[: self._max_bytes], is_truncated)
+            return Response(status, headers, body[: self._max_bytes], is_truncated, lines)
         finally:
             if not is_reusable:
                 self.close()
@@ -218,7 +224,7 @@ def _format_head(upstream: Upstream, method: str, target: str, body_bytes: int, 
     if not upstream.address:
         raise NoAnswer("no address")
     fields = {name.title(): value for name, value in headers.items()} | server_key_header(upstream.api_key)
-    fields["Host"] = upstream.authority or upstream.address
+    fields.setdefault("Host", upstream.authority or upstream.address)
     fields.setdefault("User-Agent", "trimtab")  # some ingresses refuse a request without one
     if body_bytes or method not in ("GET", "HEAD"):
         fields["Content-Length"] = str(body_bytes)
@@ -228,7 +234,7 @@ def _format_head(upstream: Upstream, method: str, target: str, body_bytes: int, 
     return "\r\n".join([*lines, "", ""]).encode("latin-1", "replace")
 
 
-async def _read_head(reader: asyncio.StreamReader) -> tuple[int, dict[str, str]]:
+async def _read_head(reader: asyncio.StreamReader) -> tuple[int, list[tuple[str, str]]]:
     """Return a response's status and headers."""
     if await reader.readexactly(len(_PROTOCOL)) != _PROTOCOL:
         raise NotHttp("invalid HTTP response")
@@ -236,9 +242,9 @@ async def _read_head(reader: asyncio.StreamReader) -> tuple[int, dict[str, str]]
     match = _VERSION_AND_STATUS.match(first_line)
     if match is None:
         raise ValueError(first_line)
-    headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines if line)}
+    headers = [(name.lower(), value.strip()) for name, _, value in (line.partition(":") for line in lines if line)]
     if match[1] == "0":
-        headers.setdefault("connection", "close")
+        headers.insert(0, ("connection", "close"))  # the default of HTTP/1.0
     return int(match[2]), headers
 
 

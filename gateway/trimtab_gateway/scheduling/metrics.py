@@ -96,15 +96,27 @@ class ServerMetrics:
 
     Attributes:
         job_attempts: the part of `requests` that ran a stored job.
+        combined: the part of `requests` that `batches` have answered. One of `failed_batches` counts as one request.
         cached_bytes: the part of `prompt_bytes` that the server was expected to have cached.
         ttft_seconds: from the choice of the server to the first token, for the requests whose first token is reported.
         latency_seconds: from the choice of the server to the end of a successful inference.
     """
 
-    __slots__ = ("cached_bytes", "job_attempts", "latency_seconds", "prompt_bytes", "requests", "ttft_seconds")
+    __slots__ = (
+        "batches",
+        "cached_bytes",
+        "combined",
+        "failed_batches",
+        "job_attempts",
+        "latency_seconds",
+        "prompt_bytes",
+        "requests",
+        "ttft_seconds",
+    )
 
     def __init__(self) -> None:
         self.requests = self.job_attempts = self.prompt_bytes = self.cached_bytes = 0
+        self.batches = self.combined = self.failed_batches = 0
         self.ttft_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
         self.latency_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
 
@@ -116,6 +128,13 @@ class ServerMetrics:
             self.prompt_bytes += placement.prompt_bytes
             self.cached_bytes += placement.cached_bytes
 
+    def count_batch(self, members: int, traffic: TrafficClass) -> None:
+        """Count the members of a successful batch, which has counted as one request so far."""
+        self.batches += 1
+        self.combined += members
+        self.requests += members - 1
+        self.job_attempts += 0 if traffic.has_caller else members - 1
+
     def copy(self) -> ServerMetrics:
         """Return a copy that later requests do not change."""
         return self.since(NO_REQUESTS)
@@ -125,6 +144,9 @@ class ServerMetrics:
         difference = ServerMetrics()
         difference.requests = self.requests - earlier.requests
         difference.job_attempts = self.job_attempts - earlier.job_attempts
+        difference.batches = self.batches - earlier.batches
+        difference.combined = self.combined - earlier.combined
+        difference.failed_batches = self.failed_batches - earlier.failed_batches
         difference.prompt_bytes = self.prompt_bytes - earlier.prompt_bytes
         difference.cached_bytes = self.cached_bytes - earlier.cached_bytes
         difference.ttft_seconds = self.ttft_seconds.since(earlier.ttft_seconds)

@@ -6,7 +6,7 @@ raises `Answered`. If the client disconnects, the coroutine is closed, and each 
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 from trimtab_gateway.admission.leases import is_verified
 from trimtab_gateway.admission.passage import Passage, check_priority
@@ -29,6 +29,7 @@ from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
 from trimtab_gateway.stages.body import Body
 from trimtab_gateway.stages.body_transfer import BodyTransfer
+from trimtab_gateway.stages.combine import Combined, admit_or_combine
 from trimtab_gateway.stages.routing import route
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
@@ -67,7 +68,7 @@ async def handle(picker: Picker, call: Call) -> None:
                 with lease as verification:
                     if verification is not None and await is_verified(verification):
                         request.traffic = LEASED
-                    with Passage(service.hold_queue, request, transfer) as passage:
+                    with suppress(Combined), Passage(service.hold_queue, request, transfer) as passage:
                         service.refresh_models_if_old()
                         await passage.wait_for_cold_start()
                         if passage.waiter.had_cold_start:
@@ -80,7 +81,7 @@ async def handle(picker: Picker, call: Call) -> None:
                         prefill = body.take_prefill_plan(service, passage)
                         await body.wait_for_previous_response()
                         prompt = body.prompts.get(service.pool)
-                        engine = await passage.admit(prompt, sees_first_token=proxy.sees_first_token)
+                        engine = await admit_or_combine(proxy, service, passage, follow_up, prompt)
                         engine = await follow_up.bind_on_dispatch(engine)
 
                         with route(proxy, destination, body, passage, engine, prefill) as response:

@@ -32,6 +32,7 @@ FEATURE_OPTIONS = (
     routing_options.configure,
     upstream_options.configure,
     routing_options.configure_prefill,
+    routing_options.configure_combining,
     job_options.configure,
     routing_options.configure_balancer,
     telemetry_options.configure,

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from trimtab.contract import Balancing
 from trimtab_common.errors import ConfigError
+from trimtab_gateway.envoy_config.combine import CombinableRequests
 from trimtab_gateway.envoy_config.direct_routes import DirectRoutes
 from trimtab_gateway.envoy_config.feature import Feature
 from trimtab_gateway.envoy_config.prefill import RemotePrefill
@@ -28,6 +29,14 @@ def configure(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
 def configure_prefill(arguments: argparse.Namespace, _shared: Shared) -> list[Feature]:
     """Return the feature for `serve --prefill`, and for `gateway`, whose policies may change after Envoy's start."""
     return [RemotePrefill()] if "prefill" not in arguments or arguments.prefill else []
+
+
+def configure_combining(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:
+    """Return the feature for `serve --combine`, and wherever a policy may ask for it after Envoy's start."""
+    is_serve = "combine" in arguments
+    if is_serve and not (arguments.combine or arguments.policy):
+        return []
+    return [CombinableRequests(shared, is_always_on=is_serve and arguments.combine)]
 
 
 def configure_balancer(arguments: argparse.Namespace, shared: Shared) -> list[Feature]:

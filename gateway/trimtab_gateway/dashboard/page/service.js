@@ -32,6 +32,7 @@ function serviceView(service) {
     bottleneckLine(service),
     notes(service.problems),
     h("section", { class: "panel figures", id: "figures" }, serversFigure(service.servers), sloFigures(service), requestFigures(service),
+      known(service.traffic.batch_size) ? figure("batch size", service.traffic.batch_size.toFixed(1), "combined requests") : null,
       service.swaps ? figure("model load time", seconds(service.swaps.load_seconds)) : null),
     jobFigures(service),
     charts(service),

@@ -1,0 +1,58 @@
+"""Which headers must be equal within a batch, and which of them the server and the members get."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+
+Header = tuple[str, str]
+
+_TRANSFER = (
+    "connection|keep-alive|proxy-.*|te|trailer|transfer-encoding|upgrade|expect|priority|content-length"
+    "|accept-encoding|content-md5|(content-|repr-)?digest|etag|x-envoy-.*"
+)
+_GATEWAY = ":method|:path|:scheme|x-trimtab-(key-digest|lease|job|job-id|peer)"
+_REQUEST_ID = "(x-)?([a-z]+-)*(request|correlation)-?id"
+_TRACE = (
+    "trace(parent|state)|baggage|b3|x-b3-.*|(x-)?([a-z]+-)*trace(-?id|-context|-bin)?|x-datadog-.*|x-ot-span-context"
+)
+_CLIENT_ADDRESS = "forwarded|via|x-forwarded-for|x-original-forwarded-for|(x-)?([a-z]+-)*(real|client|connecting)-ip"
+_CLIENT_SOFTWARE = "user-agent|x-stainless-.*|sec-ch-ua.*"
+_NOT_FORWARDED = re.compile(f"{_TRANSFER}|{_GATEWAY}")
+_MAY_DIFFER = re.compile(f"{_TRANSFER}|{_GATEWAY}|{_REQUEST_ID}|{_TRACE}|{_CLIENT_ADDRESS}|{_CLIENT_SOFTWARE}")
+_NOT_RETURNED = re.compile(f"{_TRANSFER}|x-request-id")  # Envoy returns each member's own id
+
+
+def select_own(lines: Iterable[str]) -> tuple[str, ...]:
+    """Return the `name:value` lines that may change a response, in an order that is the same for all clients."""
+    own = [line for line in lines if not _may_differ(_name_of(line))]
+    own.sort(key=_name_of)
+    return tuple(own)
+
+
+def merge_equal(members: Sequence[Sequence[str]]) -> dict[str, str]:
+    """Return the headers for the server: those that all members have sent, apart from the ones of a transfer."""
+    common = set(members[0]).intersection(*members[1:])
+    headers: dict[str, str] = {}
+    for line in members[0]:
+        name = _name_of(line)
+        if line in common and not _NOT_FORWARDED.fullmatch(name):
+            value = line[len(name) + 1 :]
+            separator = "; " if name == "cookie" else ", "
+            headers[name] = f"{headers[name]}{separator}{value}" if name in headers else value
+    return headers
+
+
+def select_returned(headers: Iterable[Header]) -> list[Header]:
+    """Return the server's response headers that are also true of a member's part of the response."""
+    return [(name, value) for name, value in headers if not _NOT_RETURNED.fullmatch(name)]
+
+
+def _name_of(line: str) -> str:
+    return line[: line.find(":", 1)]  # a pseudo-header begins with a colon
+
+
+@lru_cache(maxsize=1024)
+def _may_differ(name: str) -> bool:
+    return _MAY_DIFFER.fullmatch(name) is not None

@@ -1,0 +1,28 @@
+-- Shows the picker all headers and the body of a small POST that may have inputs, so that it can send a batch itself.
+-- luacheck: read globals INPUT_FIELDS
+
+local MAX_BODY_BYTES = 8192 -- as INLINE_BODY_BYTES in uploads.lua, which has already waited for the body
+
+local function has_inputs(text)
+  for _, field in ipairs(INPUT_FIELDS) do
+    if text:find(field, 1, true) then return true end
+  end
+end
+
+function envoy_on_request(request)
+  local headers = request:headers()
+  local length = tonumber(headers:get('content-length') or '') or 0
+  if length == 0 or length > MAX_BODY_BYTES or headers:get(':method') ~= 'POST' then return end
+  local content_type = headers:get('content-type') or ''
+  if content_type:find('^application/grpc') or content_type:find('^application/connect%+') then return end
+  local body = request:body()
+  local text = body and body:getBytes(0, body:length()) or ''
+  if not has_inputs(text) then return end
+  local lines = {}
+  for name, value in pairs(request:headers()) do lines[#lines + 1] = name .. ':' .. value end
+  local metadata = request:streamInfo():dynamicMetadata()
+  metadata:set('trimtab.upload', 'headers', request:base64Escape(table.concat(lines, '\n'))) -- it must be UTF-8
+  if not metadata:get('trimtab.upload').body then
+    metadata:set('trimtab.upload', 'combinable_body', request:base64Escape(text))
+  end
+end
