@@ -195,6 +195,7 @@ lock:  ## compile the constraints files anew (needs uv)
 	printf '%s\n' bentoml cog fastapi gradio | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-web.txt
 	printf '%s\n' mlserver 'tritonclient[grpc,http]' | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-kserve.txt
 	printf '%s\n' 'litellm[proxy]' | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-litellm.txt
+	printf '%s\n' mlflow scikit-learn | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-mlflow.txt
 	printf '%s\n' 'piper-tts[http]' | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-piper.txt
 	printf '%s\n' fastapi gguf huggingface-hub onnxruntime prometheus-fastapi-instrumentator tokenizers uvicorn \
 		| $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-models.txt

@@ -2,6 +2,7 @@
 
 The ranking-* workloads instead measure clients that read the controller's ranking, without a gateway.
 The workload backlog measures adaptive concurrency limits beside fixed ones.
+The combine-* workloads measure `serve --combine` beside nginx and HAProxy.
 Servers and models are installed on first use. Ctrl-C prints the summary of the finished runs.
 """
 
@@ -12,6 +13,7 @@ import json
 import os
 import shlex
 from collections.abc import Collection, Sequence
+from contextlib import closing
 from dataclasses import asdict
 from fnmatch import fnmatch
 from pathlib import Path
@@ -24,6 +26,9 @@ from bench.real_models.backlog.runs import choose_best_limit, measure_contenders
 from bench.real_models.backlog.scene import BACKLOG, BACKLOG_DESCRIPTION, CONTENDERS, RUN_SECONDS, SERVERS, SLOTS
 from bench.real_models.backlog.summary import describe_fixed_run, describe_limits, summarize_backlogs
 from bench.real_models.backlog.worker import BacklogRun
+from bench.real_models.combining.runs import COMBINING_ROUTERS, PHASE_SECONDS, CombiningRun, Phases, measure_workload
+from bench.real_models.combining.summary import describe_combining_run, summarize_combining
+from bench.real_models.combining.workloads import COMBINING_WORKLOADS
 from bench.real_models.fleets import ServerOptions
 from bench.real_models.ranking.control_plane import TIMERS
 from bench.real_models.ranking.runs import RankingRun, measure_scene
@@ -40,7 +45,8 @@ from lab.simulations.report import Report
 from trimtab.errors import QueueError
 
 EXIT_INTERRUPTED = 130
-WORKLOAD_NAMES = (*WORKLOADS, *SCENES, BACKLOG)
+WORKLOAD_NAMES = (*WORKLOADS, *SCENES, BACKLOG, *COMBINING_WORKLOADS)
+ROUTER_NAMES = tuple(ROUTERS | COMBINING_ROUTERS)
 DEFAULT_SEEDS = range(5)
 
 
@@ -110,6 +116,21 @@ def measure_backlogs(seeds: range, seconds: int, output: Path, runs: list[Backlo
                 print(describe_limits(run), flush=True)
 
 
+def measure_combining(
+    workloads: Sequence[str], seeds: range, arguments: argparse.Namespace, runs: list[CombiningRun]
+) -> None:
+    """Measure one workload after another, and append each run to `runs` and the output file as it ends."""
+    phases = Phases(arguments.combine_seconds, finds_slo_rate=not arguments.throughput_only)
+    install_routers(COMBINING_ROUTERS.keys() & arguments.routers)
+    with arguments.output.open("a") as file:
+        for workload in workloads:
+            with closing(measure_workload(workload, arguments.routers, seeds, phases)) as workload_runs:
+                for run in workload_runs:
+                    runs.append(run)
+                    print(json.dumps(asdict(run)), file=file, flush=True)
+                    print(describe_combining_run(run), flush=True)
+
+
 def match_workloads(pattern: str) -> list[str]:
     names = [name for name in WORKLOAD_NAMES if fnmatch(name, pattern)]
     if not names:
@@ -133,9 +154,10 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--routers",
         nargs="+",
-        choices=ROUTERS,
-        default=[router for router in ROUTERS if router not in CONTROLS],
+        choices=ROUTER_NAMES,
+        default=[router for router in ROUTER_NAMES if router not in CONTROLS],
         help="smg plays only chats and documents, and ranking-* and backlog use no router;"
+        f" combine-* use {', '.join(COMBINING_ROUTERS)};"
         " envoy (`serve --balancer envoy`) and nginx-again are controls, which do not run by default",
     )
     parser.add_argument(
@@ -157,6 +179,16 @@ def build_parser() -> argparse.ArgumentParser:
         help=f"the length of each run of backlog (default: {RUN_SECONDS})",
     )
     parser.add_argument(
+        "--combine-seconds",
+        type=float,
+        default=PHASE_SECONDS,
+        metavar="S",
+        help=f"for combine-*, the length of the closed loop and of each trial of a rate (default: {PHASE_SECONDS:g})",
+    )
+    parser.add_argument(
+        "--throughput-only", action="store_true", help="for combine-*, do not search for the rate within the SLO"
+    )
+    parser.add_argument(
         "--output", type=Path, default=os.devnull, metavar="FILE", help="append each run as a JSON line"
     )
     return parser
@@ -171,16 +203,22 @@ def main(argv: list[str]) -> int:
     plays_backlog = BACKLOG in workloads and bool(backlog_seeds)
     if arguments.backlog_seconds < 1:
         parser.error("--backlog-seconds must be at least 1")
+    if arguments.combine_seconds <= 0:
+        parser.error("--combine-seconds must be positive")
     plan = plan_runs([name for name in workloads if name in WORKLOADS], arguments.routers, seeds)
     ranking_plan = [(name, seed) for seed in seeds for name in workloads if name in SCENES]
-    if not plan and not ranking_plan and not plays_backlog:
+    combining = [name for name in workloads if name in COMBINING_WORKLOADS]
+    plays_combining = bool(combining and seeds and COMBINING_ROUTERS.keys() & arguments.routers)
+    if not (plan or ranking_plan or plays_backlog or plays_combining):
         parser.error("these seeds, workloads and routers leave nothing to run")
     report = Report("real-models")
     ranking_report = Report("real-models without a gateway")
     backlog_report = Report("real-models with a backlog")
+    combining_report = Report("real-models with single inputs")
     runs: list[Run] = []
     ranking_runs: list[RankingRun] = []
     backlog_runs: list[BacklogRun] = []
+    combining_runs: list[CombiningRun] = []
     try:
         if plan:
             measure_plan(plan, ServerOptions(arguments.llama_layers, arguments.llama_flags), arguments.output, runs)
@@ -188,6 +226,8 @@ def main(argv: list[str]) -> int:
             measure_rankings(ranking_plan, arguments.output, ranking_runs)
         if plays_backlog:
             measure_backlogs(backlog_seeds, arguments.backlog_seconds, arguments.output, backlog_runs)
+        if plays_combining:
+            measure_combining(combining, seeds, arguments, combining_runs)
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
     except (OSError, RedisError, QueueError) as error:  # the output file, or a server that no longer responds
@@ -196,5 +236,7 @@ def main(argv: list[str]) -> int:
         summarize(report, runs)
         summarize_rankings(ranking_report, ranking_runs)
         summarize_backlogs(backlog_report, backlog_runs)
-        exit_codes = [each.finish() for each in (report, ranking_report, backlog_report) if each.rows]
+        summarize_combining(combining_report, combining_runs)
+        reports = (report, ranking_report, backlog_report, combining_report)
+        exit_codes = [each.finish() for each in reports if each.rows]
     return max(exit_codes)

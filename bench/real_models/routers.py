@@ -12,7 +12,7 @@ from lab.process import Process, tcp_ready
 from lab.real_servers.install import run_installer
 from lab.serve import Serve
 
-__all__ = ["CONTROLS", "NGINX", "ROUTERS", "SMG", "TRIMTAB", "install_routers"]
+__all__ = ["CONTROLS", "NGINX", "ROUTERS", "SMG", "TRIMTAB", "install_routers", "start_nginx", "start_trimtab"]
 
 NGINX = "nginx"
 NGINX_AGAIN = "nginx-again"
@@ -27,7 +27,7 @@ NGINX_CONFIG = """
 daemon off;
 master_process off;
 pid nginx.pid;
-events {{}}
+events {{ worker_connections 4096; }}
 http {{
     access_log off;
     client_body_buffer_size 1m;
@@ -40,6 +40,7 @@ http {{
     upstream fleet {{
         least_conn;
         {servers}
+        {keepalive}
     }}
     server {{
         listen 127.0.0.1:{port};
@@ -47,12 +48,15 @@ http {{
             proxy_pass http://fleet;
             proxy_http_version 1.1;
             proxy_set_header Host localhost;  # Ollama refuses other names
+            proxy_set_header Connection "{connection}";
             proxy_buffering off;
             proxy_read_timeout 600s;
         }}
     }}
 }}
 """
+NGINX_KEEPALIVE = {"keepalive": "keepalive 256;", "connection": ""}
+"""Reuses connections to the servers, which matters for requests of a few milliseconds."""
 
 
 def install_routers(names: Collection[str]) -> None:
@@ -72,11 +76,12 @@ def start_envoy(site: Site) -> str:
     return start_trimtab(site, "--balancer=envoy")
 
 
-def start_nginx(site: Site) -> str:
+def start_nginx(site: Site, *, keeps_connections: bool = False) -> str:
     port = free_port()
     servers = " ".join(f"server {url.removeprefix('http://')};" for url in site.servers)
     config = site.folder / "nginx.conf"
-    config.write_text(NGINX_CONFIG.format(servers=servers, port=port))
+    reuse = NGINX_KEEPALIVE if keeps_connections else {"keepalive": "", "connection": "close"}
+    config.write_text(NGINX_CONFIG.format(servers=servers, port=port, **reuse))
     program = shutil.which(NGINX) or "/usr/sbin/nginx"
     command = [program, "-e", "stderr", "-p", str(site.folder), "-c", str(config)]
     process = Process.start(NGINX, command, log=site.folder / "nginx.log", ready=tcp_ready("127.0.0.1", port))

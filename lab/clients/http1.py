@@ -9,11 +9,12 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 
-class ResponseHead(NamedTuple):
-    """A response's status code, and its status line and headers in lower case."""
+class Response(NamedTuple):
+    """A response's status code, its status line and headers in lower case, and its body."""
 
     status: int
     text: str
+    body: bytes
 
     def header(self, name: str) -> str:
         """Return the value of the header with this lower-case name, or an empty string."""
@@ -40,8 +41,8 @@ class Client:
         *,
         method: str = "POST",
         path: str | None = None,
-    ) -> ResponseHead:
-        """Send a request once, read the whole response, and return its head.
+    ) -> Response:
+        """Send a request once, and read the whole response.
 
         Args:
             endpoint: `http://host:port`.
@@ -65,10 +66,11 @@ class Client:
             writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
             response_head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").lower()
             length = response_head.partition("content-length:")[2].partition("\r\n")[0]
+            content = b""
             if length:
-                await reader.readexactly(int(length))
+                content = await reader.readexactly(int(length))
             elif "\r\ntransfer-encoding: chunked" in response_head:
-                await _read_chunked_body(reader, on_first_chunk)
+                content = await _read_chunked_body(reader, on_first_chunk)
         except BaseException:
             writer.close()
             raise
@@ -76,7 +78,7 @@ class Client:
             writer.close()
         else:
             idle.append((reader, writer))
-        return ResponseHead(int(response_head.split(" ", 2)[1]), response_head)
+        return Response(int(response_head.split(" ", 2)[1]), response_head, content)
 
     def close(self) -> None:
         """Close the idle connections."""
@@ -85,12 +87,13 @@ class Client:
         self._idle.clear()
 
 
-async def _read_chunked_body(reader: asyncio.StreamReader, on_first_chunk: Callable[[], object]) -> None:
-    """Read and discard a chunked response body, calling back after the first chunk."""
-    for number in itertools.count():
+async def _read_chunked_body(reader: asyncio.StreamReader, on_first_chunk: Callable[[], object]) -> bytes:
+    """Read a chunked response body, calling back after the first chunk."""
+    chunks = []
+    while True:
         length = int(await reader.readuntil(b"\r\n"), 16)
-        await reader.readexactly(length + 2)
-        if number == 0:
+        chunks.append((await reader.readexactly(length + 2))[:length])
+        if len(chunks) == 1:
             on_first_chunk()
         if length == 0:
-            return
+            return b"".join(chunks)

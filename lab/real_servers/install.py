@@ -14,6 +14,8 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "trim
 MODELS = CACHE / "models"
 PYTHON = CACHE / "python-servers/models/bin/python"
 """The environment that downloads and converts models, and serves MiniLM."""
+MLFLOW_BIN = CACHE / "python-servers/mlflow/bin"
+NO_TELEMETRY = {"HF_HUB_DISABLE_TELEMETRY": "1", "MLFLOW_DISABLE_TELEMETRY": "true", "DO_NOT_TRACK": "true"}
 SMOLLM_LAYERS = 30
 TIMEOUT_SECONDS = 1800.0
 
@@ -56,6 +58,16 @@ def install_gguf(name: str, layers: int) -> Path:
     return path
 
 
+def install_forest(columns: int) -> Path:
+    """Install MLflow, train a random forest for rows of this width, and return the model's folder."""
+    run_installer("python-servers.sh", sys.executable, "mlflow")
+    folder = MODELS / f"forest-{columns}-columns"
+    if not folder.exists():
+        MODELS.mkdir(parents=True, exist_ok=True)
+        _run(MLFLOW_BIN / "python", APPS / "train_forest.py", folder, str(columns))
+    return folder
+
+
 def _download(repository: str, weights: str, settings: str = "*.json") -> Path:
     folder = MODELS / repository.partition("/")[2]
     marker = folder / ".complete"
@@ -68,7 +80,7 @@ def _download(repository: str, weights: str, settings: str = "*.json") -> Path:
 
 
 def _run(*command: str | Path) -> None:
-    env = {**os.environ, "HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_UPDATE_CHECK": "1"}
+    env = {**os.environ, **NO_TELEMETRY, "HF_HUB_DISABLE_UPDATE_CHECK": "1"}
     try:
         subprocess.run(command, check=True, env=env, timeout=TIMEOUT_SECONDS)
     except subprocess.SubprocessError as error:

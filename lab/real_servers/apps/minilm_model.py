@@ -7,12 +7,16 @@ from tokenizers import Tokenizer
 PADDING_TOKEN = 0
 
 
+def load_session(path: str) -> onnxruntime.InferenceSession:
+    onnxruntime.disable_telemetry_events()
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    return onnxruntime.InferenceSession(path, options)
+
+
 class MiniLm:
     def __init__(self, folder: str, weights: str = "onnx/model.onnx") -> None:
-        onnxruntime.disable_telemetry_events()
-        options = onnxruntime.SessionOptions()
-        options.intra_op_num_threads = 1
-        self._session = onnxruntime.InferenceSession(f"{folder}/{weights}", options)
+        self._session = load_session(f"{folder}/{weights}")
         self._tokenizer = Tokenizer.from_file(f"{folder}/tokenizer.json").compile()
 
     def embed(self, text: str) -> list[float]:

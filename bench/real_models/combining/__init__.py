@@ -1,0 +1,1 @@
+"""Servers that accept lists get single inputs, with and without `serve --combine`."""

@@ -1,0 +1,155 @@
+"""Measure a workload's seeds, each through newly started routers in a random order."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import partial
+from itertools import cycle
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+
+import uvloop
+
+from bench.capacity.routers import Site
+from bench.real_models.combining.load import Load, find_slo_rate
+from bench.real_models.combining.servers import start_servers
+from bench.real_models.combining.workloads import COMBINING_WORKLOADS
+from bench.real_models.cpu import read_cpu_seconds
+from bench.real_models.routers import NGINX, start_nginx, start_trimtab
+from lab.clients.http1 import Client
+from lab.process import LabError, Process
+from lab.simulations.gateway.replay import run_haproxy
+
+CLIENTS = 64
+WARM_UP_CLIENTS = 4
+WARM_UP_SECONDS = 0.3
+PHASE_SECONDS = 5.0
+FIRST_TRIAL_SHARE = 0.9
+"""The search for the rate within the SLO starts at this share of the router's own throughput."""
+CHECKED_INPUTS = range(0, 96, 3)
+"""The inputs whose answers are compared. They are among the first, which even the slowest run sends."""
+MAX_DISTANCE = 1e-4
+"""Rounding moves a unit vector by about 1e-6 in a batch, and another input's is about 1 away."""
+
+HAPROXY = "haproxy"
+SLOTS = "trimtab-slots"
+COMBINE = "trimtab-combine"
+RIVALS = (NGINX, HAPROXY)
+
+
+def _start_haproxy(site: Site) -> str:
+    addresses = [url.removeprefix("http://") for url in site.servers]
+    return site.stack.enter_context(run_haproxy(addresses, site.folder, maxconn=1))
+
+
+COMBINING_ROUTERS: dict[str, Callable[[Site], str]] = {
+    NGINX: partial(start_nginx, keeps_connections=True),
+    HAPROXY: _start_haproxy,
+    SLOTS: lambda site: start_trimtab(site, "--slots=1"),
+    COMBINE: lambda site: start_trimtab(site, "--slots=1", "--combine"),
+}
+
+
+@dataclass(frozen=True)
+class Phases:
+    """The length of the closed loop and of each trial of a rate, and whether there are such trials."""
+
+    seconds: float
+    finds_slo_rate: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class CombiningRun:
+    """One router's figures for one seed. The CPU times are per request of the closed loop."""
+
+    workload: str
+    router: str
+    seed: int
+    throughput_rps: float
+    slo_rps: float | None
+    server_cpu_ms: float
+    client_cpu_ms: float
+    checked_answers: int
+    wrong_answers: int
+    failures: list[str]
+
+
+class _Seed:
+    """One seed's requests, and the answers that they get alone."""
+
+    def __init__(self, name: str, seed: int, servers: Mapping[str, Process]) -> None:
+        self._name = name
+        self._workload = COMBINING_WORKLOADS[name]
+        self._seed = seed
+        self._servers = servers
+        self._bodies = self._workload.draw_bodies(seed)
+        self._expected: dict[int, bytes] = {}
+
+    async def ask_servers(self) -> None:
+        """Get the expected answers without a router, which also warms up the servers."""
+        with closing(Client(self._workload.path)) as client:
+            for index, url in zip(CHECKED_INPUTS, cycle(self._servers)):
+                load = Load(client, url, self._bodies, CHECKED_INPUTS)
+                if not await load.send(index):
+                    raise LabError(f"{self._name}: a direct request failed: {load.failures[0]}")
+                self._expected.update(load.answers)
+
+    async def measure(self, router: str, url: str, phases: Phases) -> CombiningRun:
+        with closing(Client(self._workload.path)) as client:
+            load = Load(client, url, self._bodies, CHECKED_INPUTS)
+            await load.run_closed_loop(WARM_UP_CLIENTS, WARM_UP_SECONDS)
+            server_cpu_before = self._read_server_cpu_seconds()
+            client_cpu_before = time.process_time()
+            started_at = time.monotonic()
+            served = await load.run_closed_loop(CLIENTS, phases.seconds)
+            throughput_rps = served / (time.monotonic() - started_at)
+            client_cpu_seconds = time.process_time() - client_cpu_before
+            server_cpu_seconds = self._read_server_cpu_seconds() - server_cpu_before
+            if not served:
+                raise LabError(f"{self._name}: every request through {router} failed: {load.failures[0]}")
+            slo_rps = await self._find_slo_rate(load, throughput_rps, phases) if phases.finds_slo_rate else None
+        distances = [self._workload.measure_distance(body, self._expected[index]) for index, body in load.answers]
+        return CombiningRun(
+            workload=self._name,
+            router=router,
+            seed=self._seed,
+            throughput_rps=throughput_rps,
+            slo_rps=slo_rps,
+            server_cpu_ms=1000 * server_cpu_seconds / served,
+            client_cpu_ms=1000 * client_cpu_seconds / served,
+            checked_answers=len(distances),
+            wrong_answers=len(distances) - sum(distance <= MAX_DISTANCE for distance in distances),  # NaN is wrong
+            failures=load.failures,
+        )
+
+    async def _find_slo_rate(self, load: Load, throughput_rps: float, phases: Phases) -> float:
+        run_trial = partial(load.measure_p95_seconds, seconds=phases.seconds, seed=self._seed)
+        return await find_slo_rate(run_trial, FIRST_TRIAL_SHARE * throughput_rps, self._workload.slo_seconds)
+
+    def _read_server_cpu_seconds(self) -> float:
+        return sum(map(read_cpu_seconds, self._servers.values()))
+
+
+def order_routers(routers: Collection[str], workload: str, seed: int) -> Sequence[str]:
+    order = [router for router in COMBINING_ROUTERS if router in routers]
+    Random(f"{workload} {seed}").shuffle(order)
+    return order
+
+
+def measure_workload(
+    name: str, routers: Collection[str], seeds: Iterable[int], phases: Phases
+) -> Generator[CombiningRun, None, None]:
+    """Start the workload's servers once, and yield each run as it ends."""
+    with start_servers(COMBINING_WORKLOADS[name].server) as servers:
+        for number in seeds:
+            seed = _Seed(name, number, servers)
+            uvloop.run(seed.ask_servers())
+            for router in order_routers(routers, name, number):
+                with TemporaryDirectory(prefix="trimtab-router-") as folder, ExitStack() as stack:
+                    url = COMBINING_ROUTERS[router](Site(list(servers), Path(folder), stack))
+                    run = uvloop.run(seed.measure(router, url, phases))
+                yield run
