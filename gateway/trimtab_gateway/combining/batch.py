@@ -12,11 +12,6 @@ from trimtab_gateway.combining.part import Part
 from trimtab_gateway.profiles.combine_rules import CombineRule
 from trimtab_gateway.scheduling.assignment import Assignment
 
-SIZE_RATIO = 3.0
-"""Servers pad each text to the longest of its batch. A higher ratio fills batches sooner, but computes more padding."""
-SHORT_BYTES = 40
-"""A shorter input counts as this long, because padding it costs less than a call of its own."""
-
 
 class Indivisible(Exception):
     """A response cannot be divided among the members. The message says why, and has none of their data."""
@@ -44,14 +39,14 @@ class Batch:
         self.inputs = len(first.inputs)
         self._key = first.key
         self._max_inputs = max_inputs
-        self._max_bytes = first.max_batch_bytes(input_limit)
+        self._limits = first.size_limits(input_limit)
         self._shortest_bytes = first.shortest_bytes
         self._longest_bytes = first.longest_bytes
 
     @property
     def is_full(self) -> bool:
         """Whether no further input fits."""
-        return self.inputs + 1 > self._max_inputs or (self.inputs + 1) * self._longest_bytes > self._max_bytes
+        return not self._fits(self.inputs + 1, self._shortest_bytes, self._longest_bytes)
 
     def add(self, part: Part) -> bool:
         """Add a part if it is similar and fits, and return whether it was added."""
@@ -60,14 +55,20 @@ class Batch:
         inputs = self.inputs + len(part.inputs)
         shortest_bytes = min(self._shortest_bytes, part.shortest_bytes)
         longest_bytes = max(self._longest_bytes, part.longest_bytes)
-        is_similar = longest_bytes <= SIZE_RATIO * max(shortest_bytes, SHORT_BYTES)
-        if inputs > self._max_inputs or inputs * longest_bytes > self._max_bytes or not is_similar:
+        if not self._fits(inputs, shortest_bytes, longest_bytes):
             return False
         self.parts.append(part)
         self.inputs = inputs
         self._shortest_bytes = shortest_bytes
         self._longest_bytes = longest_bytes
         return True
+
+    def _fits(self, inputs: int, shortest_bytes: int, longest_bytes: int) -> bool:
+        """Return whether inputs of these sizes are within the limits. Servers pad each to the longest."""
+        limits = self._limits
+        is_similar = longest_bytes - shortest_bytes <= limits.padding_bytes
+        is_small = longest_bytes <= limits.input_bytes and inputs * longest_bytes <= limits.batch_bytes
+        return inputs <= self._max_inputs and is_similar and is_small
 
     def split(self, body: bytes) -> list[bytes]:
         """Return each part's response. Raise `Indivisible` unless each input has exactly one output."""

@@ -5,17 +5,33 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic_core import from_json, to_json
 
+from trimtab.contract import DEFAULT_COMBINE_LIMIT
 from trimtab_gateway.combining.headers import select_own
 from trimtab_gateway.profiles.combine_rules import CombineRule
 from trimtab_gateway.request.headers import Request
 
-TEXT_BYTES_PER_INPUT = 128
-"""A batch may have this much padded text for each input of its limit. On a CPU, more saves no time."""
-ROW_BYTES_PER_INPUT = 1024
+
+class SizeLimits(NamedTuple):
+    """The sizes in JSON that a batch allows.
+
+    Attributes:
+        batch_bytes: of all inputs, once each is padded to the longest.
+        input_bytes: of one input. A longer one keeps the server busy by itself.
+        padding_bytes: between the shortest and the longest. More padding costs more than a call of its own.
+    """
+
+    batch_bytes: float
+    input_bytes: float
+    padding_bytes: float
+
+
+TEXT_LIMITS = SizeLimits(4096, 512, 80)
+"""These suit a CPU. A higher limit on the inputs, as for a GPU, raises them in proportion."""
+ROW_LIMITS = SizeLimits(32_768, 8192, 400)
 """The same for other inputs, such as the rows of a table, whose cost hardly depends on their size."""
 
 _MISSING = object()
@@ -41,14 +57,16 @@ class Part:
     longest_bytes: int
     total_bytes: int
 
-    def max_batch_bytes(self, input_limit: int) -> int:
-        """Return how large its batch may be, once each input is padded to the longest."""
-        return input_limit * (TEXT_BYTES_PER_INPUT if self.is_text else ROW_BYTES_PER_INPUT)
+    def size_limits(self, input_limit: int) -> SizeLimits:
+        """Return the sizes that its batch allows under a service's limit on the inputs."""
+        scale = max(input_limit / DEFAULT_COMBINE_LIMIT, 1.0)
+        return SizeLimits(*(scale * size for size in (TEXT_LIMITS if self.is_text else ROW_LIMITS)))
 
     def count_per_batch(self, input_limit: int) -> int:
         """Return how many such parts fit into a batch."""
-        inputs = min(input_limit, self.max_batch_bytes(input_limit) // self.longest_bytes)
-        return max(inputs // len(self.inputs), 1)
+        limits = self.size_limits(input_limit)
+        inputs = min(input_limit, int(limits.batch_bytes / self.longest_bytes))
+        return max(inputs // len(self.inputs), 1) if self.longest_bytes <= limits.input_bytes else 1
 
 
 def read_part(request: Request, rules: Sequence[CombineRule], headers: bytes, body: bytes) -> Part | None:
@@ -81,9 +99,10 @@ def read_part(request: Request, rules: Sequence[CombineRule], headers: bytes, bo
         return None  # a number has overflowed, and would no longer be valid JSON
     lines = headers.decode("latin-1").split("\n")
     caller = request.tenant, request.traffic, request.priority, request.subset
-    key = parameters, select_own(lines), request.target, caller, rule, shape
     sizes = list(map(len, inputs))
-    return Part(key, rule, parameters, lines, inputs, shape == "str", min(sizes), max(sizes), sum(sizes))
+    is_text = shape == "str" or any(map(_has_sentence, values))
+    key = parameters, select_own(lines), request.target, caller, rule, shape, is_text
+    return Part(key, rule, parameters, lines, inputs, is_text, min(sizes), max(sizes), sum(sizes))
 
 
 def build_body(parts: Sequence[Part]) -> bytes:
@@ -102,6 +121,12 @@ def _find(document: Any, keys: Sequence[str]) -> Any:
             document = document[key]
         return document
     return _MISSING
+
+
+def _has_sentence(row: Any) -> bool:
+    """Return whether a row has a column of text, which a model may pad, and not only labels."""
+    cells = row.values() if isinstance(row, dict) else row if isinstance(row, list) else ()
+    return any(isinstance(cell, str) and len(cell) > TEXT_LIMITS.padding_bytes for cell in cells)
 
 
 def _shape_of(value: Any) -> Hashable:
