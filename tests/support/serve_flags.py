@@ -7,7 +7,7 @@ from trimtab_gateway.commands.serve.from_files import FleetReader
 from trimtab_gateway.standalone.fleet import ServerKind
 from trimtab_gateway.standalone.names import split_entries
 
-PLAIN, OPENAI, ENGINE = ServerKind
+PLAIN, OPENAI, ENGINE, UNBATCHED_ENGINE = ServerKind
 
 
 def reader_for(*words):

@@ -410,7 +410,17 @@ OPTIONS = {
 }
 """By their heading in `--help`."""
 
-PASSED_TO_SERVE = ("slo", "slots", "server_ca_file", "server_keys_file", "server_name", "host_header", "envoy")
+PASSED_TO_SERVE = (
+    "slo",
+    "slots",
+    "combine_limit",
+    "profiles",
+    "server_ca_file",
+    "server_keys_file",
+    "server_name",
+    "host_header",
+    "envoy",
+)
 """The options that `compare` passes on to its private gateway."""
 COMPARE_OPTIONS = {
     POSITIONAL: (Option("urls URL", "two or more servers that can all answer the same requests", nargs="+"),),
@@ -418,7 +428,8 @@ COMPARE_OPTIONS = {
         Option("--duration DURATION", "about how long to send load; default: 5m", type=parse_duration, default=300.0),
         Option(
             "--concurrency N",
-            "the requests in flight; default: 2 for each server, or 4 for chats with vLLM or SGLang",
+            "the requests in flight; default: 2 for each server, 4 for chats with vLLM or SGLang, or a full batch "
+            "for each slot with --combine",
             type=parse_slots,
         ),
         Option(
@@ -435,6 +446,12 @@ COMPARE_OPTIONS = {
         ),
         Option("--requests FILE", "send these requests instead of chats, each at most once; in the Batch API's format"),
         Option("--repeat", "allow sending the lines of --requests more than once", action="store_true"),
+        Option(
+            "--combine",
+            "test `serve --combine`: send each line of --requests alone and combined, repeatedly, and compare the "
+            "speed and the results; one server is enough, and --slots defaults to 1",
+            action="store_true",
+        ),
         Option("-o --output", "default: text", choices=("text", "json"), default="text"),
     ),
     "as for serve": tuple(option for group in OPTIONS.values() for option in group if option.name in PASSED_TO_SERVE),

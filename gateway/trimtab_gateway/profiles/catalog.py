@@ -122,7 +122,8 @@ def _resolve(name: str, documents: Mapping[str, Document]) -> Profile:
     document = documents[name]
     while parent := documents[name].get("extends"):
         name = parent
-        omitted = ("title", "recognise", "routes") if name == OPENAI else ("title", "recognise")
+        omitted: tuple[str, ...] = ("title", "recognise", "routes") if name == OPENAI else ("title", "recognise")
+        omitted += ("combine",) if name == HTTP else ()  # those rules apply on any server
         document = merge({key: value for key, value in documents[name].items() if key not in omitted}, document)
     return build_profile(document, lists_models=name == OPENAI)
 

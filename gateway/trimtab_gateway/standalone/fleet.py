@@ -18,6 +18,8 @@ class ServerKind(Enum):
     OPENAI_COMPATIBLE = auto()
     """It lists its models, but is no recognised LLM engine."""
     LLM_ENGINE = auto()
+    UNBATCHED_ENGINE = auto()
+    """An LLM engine that does not batch embeddings across requests, such as Ollama."""
 
 
 SettingsByKind = Mapping[ServerKind, ServiceSettings]

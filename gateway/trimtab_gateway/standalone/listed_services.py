@@ -270,8 +270,10 @@ class ListedServices:
     def _kind_of(self, inspections: Mapping[str, Inspection]) -> ServerKind:
         """Return the most specific kind among a service's servers."""
         titles = {each.identity.llm_kind for each in inspections.values() if each.identity.profile is None} - {""}
-        if titles - {self._directory.shared.profiles.openai.title}:
-            return ServerKind.LLM_ENGINE
+        profiles = self._directory.shared.profiles
+        if engines := titles - {profiles.openai.title}:
+            is_unbatched = engines <= {profile.title for profile in profiles if not profile.batches}
+            return ServerKind.UNBATCHED_ENGINE if is_unbatched else ServerKind.LLM_ENGINE
         return ServerKind.OPENAI_COMPATIBLE if titles else ServerKind.PLAIN
 
     def _name_source(self, inspections: Mapping[str, Inspection]) -> str:

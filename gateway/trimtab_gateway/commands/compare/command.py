@@ -9,6 +9,7 @@ import os
 import re
 import signal
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from dataclasses import asdict
 from functools import partial
@@ -16,10 +17,15 @@ from pathlib import Path
 from random import SystemRandom
 from tempfile import TemporaryDirectory
 
+from aiohttp import ClientSession
+
+from trimtab.contract import DEFAULT_COMBINE_LIMIT
 from trimtab_common.errors import ConfigError, TrimtabError
 from trimtab_common.settings import check_secret_path, flag_name
 from trimtab_common.terminal import print_safe
-from trimtab_gateway.commands.compare.plans import REQUESTS_PER_SERVER, Plan, plan_chats, plan_file
+from trimtab_gateway.commands.compare.combining import Advice, advise
+from trimtab_gateway.commands.compare.differences import Differences
+from trimtab_gateway.commands.compare.plans import REQUESTS_PER_SERVER, Plan, plan_chats, plan_combining, plan_file
 from trimtab_gateway.commands.compare.player import Send, open_session, send_request
 from trimtab_gateway.commands.compare.private_gateway import PrivateGateway
 from trimtab_gateway.commands.compare.report import format_report
@@ -30,10 +36,15 @@ from trimtab_gateway.commands.compare.verdict import Round, Row, summarise
 from trimtab_gateway.commands.gateway.upstream_options import configure_upstreams
 from trimtab_gateway.commands.options import PASSED_TO_SERVE
 from trimtab_gateway.pool.upstream import ANY_SERVER, Upstreams, tls_context
+from trimtab_gateway.profiles.catalog import shipped_profiles
+from trimtab_gateway.profiles.combine_rules import CombineRule
+from trimtab_gateway.profiles.files import load_profiles
 from trimtab_gateway.standalone.names import parse_entry, split_entries
 
 MIN_TIMEOUT_SECONDS = 150
 """A request may take half of `--duration`, but at least this long, which leaves time to load a model."""
+MAX_DEFAULT_CONCURRENCY = 256
+"""With `--combine`. More could exceed the limit of open files."""
 
 
 def run(arguments: argparse.Namespace) -> None:
@@ -44,7 +55,13 @@ def run(arguments: argparse.Namespace) -> None:
         TrimtabError: a server or the gateway cannot be used.
         KeyboardInterrupt: a signal has ended the run.
     """
-    arguments.urls = _parse_urls(arguments.urls)
+    arguments.urls = _parse_urls(arguments.urls, needs_several=not arguments.combine)
+    if arguments.combine and arguments.requests is None:
+        raise ConfigError("--combine needs --requests FILE, with embedding or prediction requests like your clients'")
+    if arguments.combine_limit and not arguments.combine:
+        raise ConfigError("--combine-limit has no effect without --combine")
+    if arguments.combine:
+        arguments.slots = arguments.slots or 1
     if arguments.requests is not None and arguments.model:
         raise ConfigError("--model has no effect with --requests, whose lines name their models")
     if arguments.requests is not None and arguments.answer_tokens:
@@ -71,12 +88,12 @@ async def _compare(arguments: argparse.Namespace, plan: Plan | None, folder: Pat
             await server.read_models(are_required=not (plan or arguments.model))
         plan = plan or _plan_chats(arguments, servers)
         with closing(PrivateGateway(_list_serve_arguments(arguments), folder)) as gateway:
-            through_gateway = partial(send_request, session, await gateway.wait_for_url())
+            await gateway.wait_for_url()
             _announce(arguments, plan)
             await asyncio.gather(*map(Server.try_requests, servers, plan.trials))
             try:
                 async with asyncio.timeout(arguments.duration + 2 * timeout_seconds):
-                    await _measure(arguments, plan, gateway, servers, trimtab=through_gateway)
+                    await _measure(arguments, plan, gateway, servers, session)
             except TimeoutError:
                 raise TrimtabError(
                     "the servers are too slow to finish; raise --duration or lower --concurrency"
@@ -84,20 +101,27 @@ async def _compare(arguments: argparse.Namespace, plan: Plan | None, folder: Pat
 
 
 async def _measure(
-    arguments: argparse.Namespace, plan: Plan, gateway: PrivateGateway, servers: list[Server], *, trimtab: Send
+    arguments: argparse.Namespace, plan: Plan, gateway: PrivateGateway, servers: list[Server], session: ClientSession
 ) -> None:
     """Play the rounds with a line of progress for each, and print the results however they end."""
     now = asyncio.get_running_loop().time
     started = now()
+    differences = Differences(_list_combine_rules(arguments))
 
     def show_progress(workload: str, side: str, played: Round) -> None:
         gateway.check_running()
+        differences.update()
         outcome = f"{len(played.results)} requests in {played.seconds:.1f} s, {summarise([played]).failures} failed"
         print_safe(f"[{now() - started:3.0f}/{arguments.duration:g} s] {workload}, {side}: {outcome}", sys.stderr)
 
-    direct = LeastConnections([server.send for server in servers])
-    checks = [server.check_running for server in servers]
-    comparison = Comparison(plan.sources, trimtab=trimtab, direct=direct.send, on_round=show_progress, checks=checks)
+    direct: Send = LeastConnections([server.send for server in servers]).send
+    trimtab: Send = partial(send_request, session, await gateway.wait_for_url())
+    checks: list[Callable[[], Awaitable[None]]] = [server.check_running for server in servers]
+    if arguments.combine:
+        direct = differences.record(direct, is_combined=False)
+        trimtab = differences.record(trimtab, is_combined=True)
+        checks.append(partial(gateway.read_combined, session))
+    comparison = Comparison(plan.sources, trimtab=trimtab, direct=direct, on_round=show_progress, checks=checks)
     is_complete = False
     try:
         await comparison.run(plan.warm_up, arguments.duration)
@@ -105,14 +129,19 @@ async def _measure(
     finally:
         for warning in gateway.read_warnings():
             print_safe(f"gateway: {warning}", sys.stderr)
-        print_safe(_format_results(arguments, plan, comparison.judge(), is_complete=is_complete))
+        rows = comparison.judge()
+        advice = advise(next(iter(rows), None), differences, gateway.combined_requests) if arguments.combine else None
+        print_safe(_format_results(arguments, plan, rows, advice, is_complete=is_complete))
         sys.stdout.flush()
 
 
-def _format_results(arguments: argparse.Namespace, plan: Plan, rows: list[Row], *, is_complete: bool) -> str:
+def _format_results(
+    arguments: argparse.Namespace, plan: Plan, rows: list[Row], advice: Advice | None, *, is_complete: bool
+) -> str:
     if arguments.output == "text":
         heading = f"Sent {plan.sizes.describe()}.\n" if plan.sizes else ""
-        return f"\n{heading}{format_report(rows)}"
+        conclusion = f"\n\n{advice.describe()}" if advice else ""
+        return f"\n{heading}{format_report(rows)}{conclusion}"
     document = {
         "servers": arguments.urls,
         "models": plan.models,
@@ -121,6 +150,7 @@ def _format_results(arguments: argparse.Namespace, plan: Plan, rows: list[Row], 
         "concurrency": plan.concurrency,
         "complete": is_complete,
         "workloads": [asdict(row) for row in rows],
+        **({"combine": asdict(advice)} if advice else {}),
     }
     return json.dumps(document, indent=2)
 
@@ -132,7 +162,7 @@ def _cancel_on_signals() -> None:
                 task.get_loop().add_signal_handler(number, task.cancel)
 
 
-def _parse_urls(values: list[str]) -> list[str]:
+def _parse_urls(values: list[str], *, needs_several: bool) -> list[str]:
     """Return the distinct servers, which are written as for `serve`."""
     entries = split_entries(" ".join(values))
     urls = {}
@@ -141,7 +171,7 @@ def _parse_urls(values: list[str]) -> list[str]:
             urls[parse_entry(entry, own_url="").url] = entry
         except ValueError as error:
             raise ConfigError(f"server {entry.describe()!r}: {error}") from error
-    if len(urls) < 2 or len({entry.name for entry in entries}) > 1:
+    if len(urls) < (2 if needs_several else 1) or len({entry.name for entry in entries}) > 1:
         raise ConfigError("name two or more servers of one service, as in `trimtab compare gpu1:8000 gpu2:8000`")
     return list(urls)
 
@@ -166,8 +196,12 @@ def _load_credentials(arguments: argparse.Namespace, folder: Path) -> Upstreams:
 
 def _plan_file(arguments: argparse.Namespace) -> Plan:
     count = len(arguments.urls)
-    concurrency = arguments.concurrency or REQUESTS_PER_SERVER * count
     lines = read_lines(arguments.requests)
+    if arguments.combine:
+        full_batches = count * arguments.slots * (arguments.combine_limit or DEFAULT_COMBINE_LIMIT)
+        concurrency = arguments.concurrency or min(full_batches, MAX_DEFAULT_CONCURRENCY)
+        return plan_combining(lines, SystemRandom(), server_count=count, concurrency=concurrency)
+    concurrency = arguments.concurrency or REQUESTS_PER_SERVER * count
     return plan_file(lines, SystemRandom(), server_count=count, concurrency=concurrency, repeat=arguments.repeat)
 
 
@@ -187,12 +221,19 @@ def _plan_chats(arguments: argparse.Namespace, servers: list[Server]) -> Plan:
 
 def _list_serve_arguments(arguments: argparse.Namespace) -> list[str]:
     values = vars(arguments) | {"slo": ",".join(arguments.slo)}
-    return [*arguments.urls, *(f"{flag_name(name)}={values[name]}" for name in PASSED_TO_SERVE if values[name])]
+    flags = [f"{flag_name(name)}={values[name]}" for name in PASSED_TO_SERVE if values[name]]
+    return [*arguments.urls, *flags, *(["--combine"] if arguments.combine else [])]
+
+
+def _list_combine_rules(arguments: argparse.Namespace) -> list[CombineRule]:
+    profiles = load_profiles(Path(arguments.profiles)) if arguments.profiles else shipped_profiles()
+    return [rule for profile in profiles for rule in profile.combine_rules]
 
 
 def _announce(arguments: argparse.Namespace, plan: Plan) -> None:
+    servers = f"{len(arguments.urls)} servers" if len(arguments.urls) > 1 else "1 server"
     heading = (
-        f"Comparing Trimtab with least connections on {len(arguments.urls)} servers, for about "
+        f"Comparing Trimtab with least connections on {servers}, for about "
         f"{arguments.duration:g} s, at a concurrency of {plan.concurrency}. Ctrl-C prints the results so far."
     )
     print_safe("\n".join([heading, *plan.description]), sys.stderr)

@@ -21,6 +21,8 @@ REQUESTS_PER_SERVER = 2
 """The default concurrency for each server. With less, no request ever waits."""
 REQUESTS_PER_BATCHING_SERVER = 4
 """The default where each request has its own context, as on vLLM. Less leaves a GPU nearly idle."""
+MAX_COMPARED_LINES = 2000
+"""Bounds the memory for the results that `--combine` compares."""
 MIN_REQUEST_TOKENS = 256
 MAX_REQUEST_TOKENS = 4096
 """Longer prompts gain more from a cache, but leave time for fewer rounds."""
@@ -110,6 +112,44 @@ class FileSource:
         return [partial(play_requests, requests=requests, concurrency=self._concurrency) for requests in rounds]
 
 
+class TwinSource:
+    """Deals the same requests to both sides, so that their results can be compared."""
+
+    name = "requests"
+    weight = 1
+
+    def __init__(self, requests: Sequence[Request], concurrency: int) -> None:
+        self._unsent = cycle(requests)
+        self._concurrency = concurrency
+
+    def deal(self, suggested_requests: int) -> list[Play]:
+        """Return one round twice."""
+        requests = list(islice(self._unsent, max(suggested_requests, self._concurrency)))
+        return [partial(play_requests, requests=requests, concurrency=self._concurrency)] * 2
+
+
+def plan_combining(lines: Sequence[Line], random: Random, *, server_count: int, concurrency: int) -> Plan:
+    """Plan a run that sends each of the user's requests both alone and combined."""
+    sample = random.sample(lines, min(len(lines), MAX_COMPARED_LINES))  # a sorted file would hide faults of padding
+    requests = [replace(line.request, line=line.number) for line in sample]
+    description = [f"Sending {len(requests)} of the file's {len(lines)} requests repeatedly, alone and combined."]
+    if len({(line.request.path, repr(line.request.body)) for line in sample}) < 2:
+        raise ConfigError("--combine needs different requests, since copies of one cannot show how a batch affects it")
+    return Plan(
+        description=description,
+        concurrency=concurrency,
+        trials=[{f"line {lines[0].number}": lines[0].request}] * server_count,
+        warm_up=TwinSource(requests, concurrency),  # its requests come again, which shows how results vary alone
+        sources=[TwinSource(requests, concurrency)],
+        models=_list_models(lines),
+    )
+
+
+def _list_models(lines: Sequence[Line]) -> tuple[str, ...]:
+    models = (look_up(line.request.body, "model") for line in lines)
+    return tuple(dict.fromkeys(model for model in models if isinstance(model, str)))
+
+
 def plan_file(lines: Sequence[Line], random: Random, *, server_count: int, concurrency: int, repeat: bool) -> Plan:
     """Plan a run of the user's requests. Raise `ConfigError` if they are too few for a verdict."""
     needed = server_count + 2 * concurrency * (1 + MIN_PAIRS)
@@ -119,7 +159,6 @@ def plan_file(lines: Sequence[Line], random: Random, *, server_count: int, concu
             "add lines, lower --concurrency, or pass --repeat"
         )
     source = FileSource(lines, concurrency, random, repeat=repeat)
-    models = (look_up(line.request.body, "model") for line in lines)
     how_often = "repeatedly, so both sides may find them cached" if repeat else "each at most once"
     return Plan(
         description=[f"Sending the file's {len(lines)} requests, {how_often}."],
@@ -127,7 +166,7 @@ def plan_file(lines: Sequence[Line], random: Random, *, server_count: int, concu
         trials=[{f"line {line.number}": line.request} for line in islice(source.unsent, server_count)],
         warm_up=source,
         sources=[source],
-        models=tuple(dict.fromkeys(model for model in models if isinstance(model, str))),
+        models=_list_models(lines),
     )
 
 

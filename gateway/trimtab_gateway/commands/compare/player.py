@@ -31,6 +31,8 @@ class Request:
 
     path: str
     body: Any
+    line: int = 0
+    """Its number in the file, if its results are to be compared."""
 
 
 Send = Callable[[Request], Awaitable[Result]]
@@ -75,7 +77,9 @@ async def send_request(
                 if not response.content.total_bytes:
                     result.failure = "incomplete response"
             else:
-                reader.read_document(parse_json(await response.read()))
+                body = await response.read()
+                reader.read_document(parse_json(body))
+                result.body = body if request.line else b""
     except TimeoutError:
         result.failure = "timeout"
     except aiohttp.ClientPayloadError:

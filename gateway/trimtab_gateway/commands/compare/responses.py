@@ -24,6 +24,8 @@ class Result:
     prompt_tokens: int | None = None
     cached_tokens: int | None = None
     answer: str = ""
+    body: bytes = b""
+    """Empty unless the request has a `line`."""
 
 
 def look_up(value: Any, *path: str | int) -> Any:

@@ -49,10 +49,12 @@ def _describe_for(kind: ServerKind, spec: StandaloneSpec, slots: int | None, *, 
     notices = []
     # A server that runs a stated number of chats at once does not batch them as an engine does.
     has_slots = may_hold and bool(slots or spec.stated_slots)
-    is_llm = spec.is_llm or kind is ServerKind.LLM_ENGINE or (kind is ServerKind.OPENAI_COMPATIBLE and not has_slots)
-    if slots and is_llm:
+    is_engine = kind in (ServerKind.LLM_ENGINE, ServerKind.UNBATCHED_ENGINE)
+    is_llm = spec.is_llm or is_engine or (kind is ServerKind.OPENAI_COMPATIBLE and not has_slots)
+    limits_embeddings = slots and kind is ServerKind.UNBATCHED_ENGINE and spec.routing and spec.routing.combine
+    if slots and is_llm and not limits_embeddings:
         notices.append(_IGNORES_SLOTS)
-    elif slots:
+    elif slots and not is_llm:
         changes["concurrency"] = Concurrency.model_construct(perInstance=slots)
     if spec.slo.tokens and not (is_llm or spec.concurrency):
         changes["slo"] = Slo.model_construct()
@@ -72,7 +74,9 @@ def _describe_for(kind: ServerKind, spec: StandaloneSpec, slots: int | None, *, 
     if not may_hold:
         return replace(settings, slots=None, may_infer_slots=False)
     if is_llm and settings.admission is None:
-        return replace(settings, admission=PACING, has_stated_slo=False)
+        settings = replace(settings, admission=PACING, has_stated_slo=False)
+    if limits_embeddings and settings.admission is not None:  # these slots leave an LLM's generations alone
+        return replace(settings, slots=slots, admission=replace(settings.admission, slots=slots))
     return settings
 
 

@@ -1,0 +1,93 @@
+"""Decide whether `--combine` should be turned on, and say why. This module is pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from trimtab._project import DOCS
+from trimtab_gateway.commands.compare.differences import Differences
+from trimtab_gateway.commands.compare.verdict import MIN_PAIRS, Row
+
+MAX_DIFFERENCE = 0.002
+"""Rounding in a float model stays below this. Quantisation to 8 bits with a scale for each batch exceeds it."""
+NOISE_FACTOR = 2
+"""A difference up to this multiple of that between two requests alone cannot be blamed on combining."""
+MIN_GAIN = 1.1
+"""A smaller gain in throughput is not worth the risk of changed results."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Advice:
+    """The outcome of `compare --combine`. A figure is None if it could not be measured."""
+
+    recommended: bool
+    reason: str
+    gain: float | None
+    """The throughput with combining, divided by that without."""
+    combined_requests: int
+    compared_results: int
+    largest_difference: float | None
+    largest_difference_line: int | None
+    largest_difference_alone: float | None
+
+    def describe(self) -> str:
+        """Return the figures and the conclusion as text."""
+        lines = [f"Combined {self.combined_requests} requests."]
+        if self.combined_requests and self.gain is not None:
+            lines.append(f"Throughput: {self.gain:.2f} times that of requests sent alone.")
+        if self.combined_requests and self.largest_difference is not None:
+            where = f", for line {self.largest_difference_line}" if self.largest_difference else ""
+            results = f"{self.compared_results} results"
+            lines.append(f"Largest difference in {results}: {self.largest_difference:.2g}{where}.")
+        conclusion = "Turn --combine on" if self.recommended else "Leave --combine off"
+        return "\n".join([*lines, f"{conclusion}: {self.reason}."])
+
+
+def advise(row: Row | None, differences: Differences, combined_requests: int) -> Advice:
+    """Return the advice, given the speed of both sides if any pair of rounds has ended."""
+    gain = None
+    if row is not None and row.direct.requests_per_second:
+        gain = row.trimtab.requests_per_second / row.direct.requests_per_second
+    if combined_requests:
+        objection = _object_to_results(differences) or _object_to_speed(row, gain)
+    else:
+        objection = (
+            "no request was combined, so this run says nothing about it; "
+            f"raise --concurrency, or check the rules at {DOCS}/combine.md"
+        )
+    return Advice(
+        recommended=not objection,
+        reason=objection or "it is faster, and these requests' results differ by no more than rounding",
+        gain=gain,
+        combined_requests=combined_requests,
+        compared_results=differences.compared,
+        largest_difference=differences.largest,
+        largest_difference_line=differences.largest_line,
+        largest_difference_alone=differences.largest_alone,
+    )
+
+
+def _object_to_results(differences: Differences) -> str:
+    """Return why the results speak against combining; empty if they do not."""
+    if differences.largest is None:
+        return "no request succeeded on both sides, so the results could not be compared"
+    if differences.largest <= MAX_DIFFERENCE:
+        return ""
+    alone = differences.largest_alone or 0.0
+    if differences.largest <= NOISE_FACTOR * alone:
+        return (
+            f"results differ by {alone:.2g} even without it, which hides its effect; "
+            "test one server at a time, with a deterministic model"
+        )
+    return f"it changes the results by more than rounding does ({MAX_DIFFERENCE:g})"
+
+
+def _object_to_speed(row: Row | None, gain: float | None) -> str:
+    """Return why the speed speaks against combining; empty if it does not."""
+    if row is not None and row.more_failures == "trimtab":
+        return "more requests fail with it"
+    if row is None or gain is None or row.rounds < MIN_PAIRS:
+        return "too few rounds have ended to judge its speed; raise --duration"
+    if gain < MIN_GAIN:
+        return "these requests gain little or nothing from it"
+    return "" if row.verdict == "faster" else "its gain is within the spread between rounds; raise --duration"
