@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Protocol
 
 GENERATE_PATH = "/generate"
 COMPLETIONS_PATH = "/v1/completions"
+EMBEDDINGS_PATH = "/v1/embeddings"
 COMFYUI_PATH = "/prompt"
 QUICK_PATH = "/voices"
 PROMPT = "word " * 300
@@ -30,6 +31,7 @@ class Call:
         size_bytes: the size to which its body is padded.
         upload_seconds: how long its client takes to send the body.
         download_seconds: how long it takes to read a successful response that is no stream.
+        inputs: the texts to embed. With them, its body has nothing else that differs between requests but the model.
     """
 
     at_seconds: float = 0.0
@@ -47,9 +49,12 @@ class Call:
     size_bytes: int = 0
     upload_seconds: float = 0.0
     download_seconds: float = 0.0
+    inputs: tuple[str, ...] = ()
 
     def encode(self) -> str:
         """Return the JSON from which a server can tell what to do."""
+        if self.inputs:
+            return json.dumps({"model": self.model or "m0", "input": self.inputs}).ljust(self.size_bytes)
         document: dict[str, Any] = {"number": self.number, "seconds": self.seconds, "status": self.status}
         if self.model:
             document["model"] = self.model

@@ -13,8 +13,9 @@ from pathlib import Path
 
 from lab.models.servers.plain import KINDS
 from lab.process import LabError
+from lab.simulations.gateway.combining import LOST, TWICE, WRONG
 from lab.simulations.gateway.departures import draw_departure_scene
-from lab.simulations.gateway.generator import draw_scene, draw_shared_scene, draw_sizes, draw_transfers
+from lab.simulations.gateway.generator import draw_combining, draw_scene, draw_shared_scene, draw_sizes, draw_transfers
 from lab.simulations.gateway.player import Player, judge, play_control, play_gateway, shrink
 from lab.simulations.gateway.replay import replay
 from lab.simulations.gateway.report import compare, describe_harm, summarize
@@ -23,7 +24,7 @@ from lab.simulations.gateway.scenes import Scene
 from lab.simulations.gateway.verdict import Verdict
 from lab.simulations.runner import add_arguments, is_single_scene, map_in_processes, run_all, select_seeds
 
-FATAL_HARMS = frozenset(("exception", "leak"))
+FATAL_HARMS = frozenset(("exception", "leak", WRONG, LOST, TWICE))
 SMALL_SLOTS = 10
 DEFAULT_SEEDS = range(100)
 SCENE_COMMANDS = {
@@ -48,6 +49,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     playing.add_argument("--sizes", action="store_true", help="draw bodies whose size may predict their time")
     playing.add_argument("--transfers", action="store_true", help="draw clients that upload or download slowly")
+    playing.add_argument("--combine", action="store_true", help="draw embeddings behind --combine, and faulty batches")
     playing.add_argument("--exact-timers", action="store_true", help="do not slow the polling for long requests")
     playing.add_argument("--log", action="store_true", help="print the gateway's log")
 
@@ -83,6 +85,8 @@ def _draw(options: argparse.Namespace, seed: int) -> Scene:
         scene = draw_shared_scene(seed) if options.shared else draw_scene(seed)
     if options.transfers:
         scene = draw_transfers(scene)
+    if options.combine:
+        scene = draw_combining(scene)
     return draw_sizes(scene) if options.sizes else scene
 
 
@@ -169,7 +173,7 @@ def _examine(options: argparse.Namespace) -> list[Verdict]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run a command. Return 1 if a scene has raised or leaked."""
+    """Run a command. Return 1 if a scene has a fatal harm."""
     has_command = bool(argv) and (argv[0][:1].isalpha() or argv[0] in ("-h", "--help"))
     options = build_parser().parse_args(argv if has_command else ["run", *argv])
     verdicts = options.handle(options)

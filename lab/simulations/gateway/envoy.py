@@ -28,7 +28,9 @@ CAUSES = {CONNECT_FAILURE: "connect failure", RESET: "reset"}
 
 
 @dataclass(slots=True)
-class _Request:
+class RoutedCall:
+    """A request for which the picker has chosen a server."""
+
     call: Call
     stream: ExtProcStream
     routing: dict[str, str]
@@ -62,26 +64,29 @@ class Envoy:
             except LocalReply as local:
                 return local.reply
 
-    async def _route(self, call: Call, stream: ExtProcStream) -> _Request:
+    async def _route(self, call: Call, stream: ExtProcStream) -> RoutedCall:
         if call.upload_seconds:
             await stream.upload(call)
+        return await self._ask_picker(call, stream)
+
+    async def _ask_picker(self, call: Call, stream: ExtProcStream) -> RoutedCall:
         self.count_held(1)
         try:
-            return _Request(call, stream, await stream.route(call))
+            return RoutedCall(call, stream, await stream.route(call))
         finally:
             self.count_held(-1)
 
-    async def _forward(self, request: _Request) -> Reply:
+    async def _forward(self, request: RoutedCall) -> Reply:
         server = self._servers[request.routing[DESTINATION]]
         while (reply := await self._attempt(request, server)) is None:
             await asyncio.sleep(self._random.uniform(0, MAX_BACKOFF_SECONDS))
             server = self._choose_for_retry(request)
         return reply
 
-    async def _attempt(self, request: _Request, server: Server) -> Reply | None:
+    async def _attempt(self, request: RoutedCall, server: Server) -> Reply | None:
         """Return the client's response, or None if the request is to be retried."""
         request.tried.append(server)
-        if not await _connect(server):
+        if not await connect(server):
             return await self._conclude(request, CONNECT_FAILURE, {})
         work = server.submit(request.call)
         self._active[server] += 1
@@ -98,7 +103,7 @@ class Envoy:
             self._active[server] -= 1
             server.disconnect(work)
 
-    def _should_retry(self, request: _Request, status: int) -> bool:
+    def _should_retry(self, request: RoutedCall, status: int) -> bool:
         if status == CONNECT_FAILURE:
             return len(request.tried) <= MAX_RETRIES
         if len(request.tried) > 1:
@@ -107,7 +112,7 @@ class Envoy:
             return FAILOVER in request.routing
         return status in REFUSALS and request.routing[MAY_RETRY] in ("yes", str(status))
 
-    def _choose_for_retry(self, request: _Request) -> Server:
+    def _choose_for_retry(self, request: RoutedCall) -> Server:
         """Take the less busy of two random servers, if possible among those that the request has not tried."""
         listed = [
             self._servers[each.address] for service in self._picker.directory for each in service.pool.health.serving()
@@ -115,7 +120,7 @@ class Envoy:
         candidates = [server for server in listed if server not in request.tried] or listed or request.tried
         return min(self._random.choices(candidates, k=2), key=self._active.__getitem__)
 
-    async def _conclude(self, request: _Request, status: int, document: dict[str, object]) -> Reply | None:
+    async def _conclude(self, request: RoutedCall, status: int, document: dict[str, object]) -> Reply | None:
         if self._should_retry(request, status):
             if len(request.tried) == 1:
                 request.first_attempt = "refused" if status in REFUSALS else "failed"
@@ -125,17 +130,17 @@ class Envoy:
         await self._report_response(request, status, document)
         return Reply(status, document, request.tried[-1].address, cause=cause)
 
-    async def _report_response(self, request: _Request, status: int, document: object, headers: Headers = ()) -> None:
+    async def _report_response(self, request: RoutedCall, status: int, document: object, headers: Headers = ()) -> None:
         headers = ((":status", str(status)), ("x-envoy-attempt-count", str(len(request.tried))), *headers)
         body = None if status == 101 else json.dumps(document).encode()
         await request.stream.respond(headers, body, request.tried[-1].address, request.first_attempt)
 
-    async def _relay_error_page(self, request: _Request, work: Work) -> Reply:
+    async def _relay_error_page(self, request: RoutedCall, work: Work) -> Reply:
         status = await request.stream.wait_for(work.done)
         await self._report_response(request, status, ERROR_PAGE, (("content-type", "text/html"),))
         return Reply(status, {}, request.tried[-1].address)
 
-    async def _relay_stream(self, request: _Request, work: Work) -> Reply:
+    async def _relay_stream(self, request: RoutedCall, work: Work) -> Reply:
         request_id = request.routing[REQUEST_ID]
         await self._report_response(request, 200, {}, (("content-type", "text/event-stream"),))
         try:
@@ -150,7 +155,7 @@ class Envoy:
         return Reply(status or 502, {}, request.tried[-1].address, first_token_at)
 
 
-async def _connect(server: Server) -> bool:
+async def connect(server: Server) -> bool:
     """Return whether a request can be written to a server, after the time that it takes to find out."""
     if server.state is not State.VANISHED:
         return server.is_up

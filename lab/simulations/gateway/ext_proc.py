@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from base64 import b64encode
 from collections import deque
 from collections.abc import Callable
 from functools import lru_cache, partial
@@ -20,6 +21,8 @@ Headers = tuple[tuple[str, str], ...]
 ROUTING_NAMESPACE = "envoy.lb"
 UPLOAD_REPORT_SECONDS = 15
 """As in `uploads.lua`."""
+FROM_SERVER = "via_upstream"
+"""The details of a response that the picker has got from a server."""
 
 
 class LocalReply(Exception):
@@ -37,6 +40,11 @@ class ExtProcStream:
         self._transport = _Transport()
         self._call = GrpcCall(partial(ext_proc.handle, picker))
         self._call.connection = cast("Any", self._transport)
+
+    @property
+    def has_unread_reply(self) -> bool:
+        """Whether the picker has sent a message that no coroutine has taken."""
+        return bool(self._transport.replies)
 
     async def upload(self, call: Call) -> None:
         """Show the picker the headers of a request with `upload_seconds`, and report its body's arrival."""
@@ -56,7 +64,8 @@ class ExtProcStream:
     async def route(self, call: Call) -> dict[str, str]:
         """Show the picker a request, and return the routing metadata once it has chosen a server."""
         body = call.encode().encode() if call.method == "POST" else b""
-        reply = await (self._next_reply() if call.upload_seconds else self._ask(_encode_request_head(call, body)))
+        encode = _encode_whole_request if call.inputs else _encode_request_head
+        reply = await (self._next_reply() if call.upload_seconds else self._ask(encode(call, body)))
         if reply.mode_override.request_body_mode:
             reply = await self._ask(_encode_body("request_body", body))
         routing = next(each for each in reply.dynamic_metadata.fields[:] if each.key == ROUTING_NAMESPACE)
@@ -96,9 +105,8 @@ class ExtProcStream:
         reply = self._transport.replies.popleft()
         if reply.HasField("immediate_response"):
             answer = reply.immediate_response
-            raise LocalReply(
-                Reply(answer.status.code, json.loads(answer.body or "{}"), cause=answer.details or "picker")
-            )
+            cause = "" if answer.details == FROM_SERVER else answer.details or "picker"
+            raise LocalReply(Reply(answer.status.code, json.loads(answer.body or "{}"), cause=cause))
         return reply
 
 
@@ -140,6 +148,16 @@ class _Transport:
 def _encode_request_head(call: Call, body: bytes) -> bytes:
     headers = ((":method", call.method), (":path", call.path), *call.headers)
     return _encode_head("request_headers", headers, None if call.is_websocket else len(body))
+
+
+def _encode_whole_request(call: Call, body: bytes) -> bytes:
+    """Add what `uploads.lua` and `combine.lua` show of a small request under /v1/."""
+    message = ProcessingRequest.FromString(_encode_request_head(call, body))
+    lines = [b"%b:%b" % (each.key.encode(), each.raw_value) for each in message.request_headers.headers.headers]
+    fields = message.metadata_context.filter_metadata.add(key=UPLOAD_NAMESPACE).value.fields
+    fields.add(key="headers").value.string_value = b64encode(b"\n".join(lines)).decode()
+    fields.add(key="body").value.string_value = b64encode(body).decode()
+    return message.SerializeToString()
 
 
 @lru_cache(maxsize=1024)

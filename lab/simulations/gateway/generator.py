@@ -8,9 +8,9 @@ from random import Random
 from statistics import fmean
 from typing import Any
 
-from lab.models.servers.calls import COMPLETIONS_PATH, GENERATE_PATH, Call
+from lab.models.servers.calls import COMPLETIONS_PATH, EMBEDDINGS_PATH, GENERATE_PATH, Call
 from lab.models.servers.plain import FULL_BATCH_FACTOR
-from lab.simulations.gateway.scenes import LONGER_FACTOR, SERVER_EVENTS, Scene
+from lab.simulations.gateway.scenes import BATCH_FAULTS, LONGER_FACTOR, SERVER_EVENTS, Scene
 
 KINDS = ("queue", "queue", "queue", "refuse", "batch", "share", "parallel", "swap", "task", "llm")
 FLEET_SIZES = (1, 2, 2, 2, 3, 3, 4, 4, 6, 8, 16)
@@ -34,6 +34,10 @@ MEDIAN_BODY_BYTES = 2000
 SECOND_ROUTE_SHARE = 0.2
 EXPECTED_LOAD_REQUESTS = 2
 """What model loads add to the mean request behind a plain load balancer, in mean requests."""
+UNCOMBINABLE_KINDS = ("llm", "task", "parallel")
+BATCH_FAULT_PROBABILITY = 0.4
+VARIANT_HEADER = "x-variant"
+"""A header that changes a server's outputs, and that the gateway does not know."""
 
 
 def draw_scene(seed: int) -> Scene:
@@ -90,6 +94,22 @@ def draw_transfers(scene: Scene) -> Scene:
     uploads, downloads = random.choice(((share, 0.0), (0.0, share), (share, share)))
     seconds = _log_uniform(random, 0.5, 30)
     return replace(scene, slow_upload_share=uploads, slow_download_share=downloads, transfer_seconds=seconds)
+
+
+def draw_combining(scene: Scene) -> Scene:
+    """Put a scene behind `--combine`, often with more load and with bursts, since only waiting requests combine."""
+    random = Random(f"combining {scene.seed}")
+    return replace(
+        scene,
+        kind="queue" if scene.kind in UNCOMBINABLE_KINDS else scene.kind,
+        stream=False,
+        uses_get=False,
+        states_slots=True,
+        combine_limit=random.choice((4, 32, 32)),
+        load=round(scene.load * random.choice((1, 1.5)), 2),
+        burst_size=max(scene.burst_size, random.choice((1, 4, 16))),
+        batch_fault=random.choice(BATCH_FAULTS) if random.random() < BATCH_FAULT_PROBABILITY else "",
+    )
 
 
 def add_transfers(scene: Scene, calls: list[Call]) -> list[Call]:
@@ -202,7 +222,16 @@ def _draw_call(scene: Scene, number: int, random: Random) -> tuple[Call, float]:
         stream=scene.stream,
         size_bytes=size_bytes,
     )
-    return call, gap
+    return _add_inputs(scene, call) if scene.combine_limit and path == GENERATE_PATH else call, gap
+
+
+def _add_inputs(scene: Scene, call: Call) -> Call:
+    """Turn a request into one for embeddings. Most have one short text, and can share a batch."""
+    random = Random(f"inputs {scene.seed} {call.number}")
+    text = "word " * random.choice((4, 4, 8, 12, 60))
+    inputs = (text,) * random.choice((1, 1, 1, 1, 3))
+    headers = (("x-request-id", str(call.number)), (VARIANT_HEADER, random.choice("aaaab")))
+    return replace(call, path=EMBEDDINGS_PATH, inputs=inputs, headers=headers)
 
 
 def _draw_size_bytes(scene: Scene, number: int, length_score: float) -> int:

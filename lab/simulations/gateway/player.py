@@ -13,6 +13,7 @@ from lab.clock import loop
 from lab.models.haproxy import Haproxy
 from lab.process import LabError
 from lab.simulations.gateway.backlog import Backlog, ModelledBacklog, describe_backlog
+from lab.simulations.gateway.combining import Audit
 from lab.simulations.gateway.gateway import RandomGateway, keep_url_file, serve
 from lab.simulations.gateway.leaks import find_leaks
 from lab.simulations.gateway.redis import run_redis
@@ -55,6 +56,9 @@ async def _play_gateway(scene: Scene) -> Outcome:
         gateways = [await stack.enter_async_context(serve(world.servers, flags, seed)) for seed in seeds]
         for gateway in gateways:
             gateway.envoy.count_held = world.invariants.count_held
+        audit = Audit(world)
+        if scene.combine_limit:
+            gateways = [audit.attach(gateway, Random(f"envoy {scene.seed}")) for gateway in gateways]
         balancer = RandomGateway(gateways, Random(f"gateways {scene.seed}"))
         backlog: Backlog = ModelledBacklog(balancer, gateways[0].count_job_slots, describe_backlog(scene))
         if redis_url and scene.has_jobs:
@@ -63,7 +67,7 @@ async def _play_gateway(scene: Scene) -> Outcome:
         for gateway in gateways:
             if leaks := await find_leaks(gateway.picker, max(scene.longest_seconds, 1)):
                 outcome.violations["leak"] = str(leaks)
-    return outcome
+    return replace(outcome, violations=outcome.violations | audit.violations, combined=audit.combined)
 
 
 def play_haproxy(scene: Scene, random: Random | None = None) -> Outcome:

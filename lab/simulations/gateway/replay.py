@@ -27,6 +27,7 @@ VIRTUAL_ONLY = (
     "leave_at",
     *DEPARTURES,
     "has_redis",
+    "combine_limit",
     "slow_upload_share",
     "slow_download_share",
 )

@@ -22,6 +22,8 @@ def summarize(verdicts: Sequence[Verdict]) -> Iterator[str]:
     yield f"{count} scenes in {sum(each.cpu_seconds for each in verdicts):.0f} s of CPU time"
     yield f"  harmed         {harmed} ({harmed / count:.1%}) {dict(harms.most_common())}"
     yield f"  clearly ahead  {ahead} ({ahead / count:.1%})"
+    if combined := sum(each.ours.combined for each in verdicts):
+        yield f"  combined       {combined} requests and jobs"
     yield from _describe_pairs([(each.ours, each.baseline) for each in verdicts])
 
 

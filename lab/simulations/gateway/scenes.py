@@ -11,6 +11,8 @@ SERVER_EVENTS = ("restart_at", "join_at", "leave_at", "hang_at", "fail_at", "slo
 """Each of these happens to a server of its own, starting with the fastest."""
 DEPARTURES = ("drain_at", "vanish_at", "error_page_at")
 """Further such events, which only the scenes of `--departures` have."""
+BATCH_FAULTS = ("limit", "short", "reversed", "second-list")
+"""A server refuses large batches, omits an output, lists the outputs in reverse, or adds a list about all inputs."""
 LONGER_FACTOR = 10
 MODEL_LOAD_REQUESTS = 3
 """The time to load a model, in mean requests."""
@@ -34,6 +36,7 @@ class Scene:
     stops_on_disconnect: bool = False
     blocks_pages: bool = False
     warmup: float = 0.0  # in mean requests
+    batch_fault: str = ""  # one of `BATCH_FAULTS`
 
     # Requests
     sigma: float = 0.0  # of their log-normal lengths
@@ -60,6 +63,7 @@ class Scene:
 
     # The load balancer
     states_slots: bool = False
+    combine_limit: int = 0  # 0 for no `--combine`; otherwise the requests are embeddings
     slo: float = 0.0
     timeout: float = 0.0
     has_redis: bool = False  # and with it the real job forwarder
@@ -111,7 +115,13 @@ class Scene:
             return "expected one gateway, or several with has_redis"
         if len(self.server_events) >= self.servers and (self.servers, self.server_events) != (1, ["error_page_at"]):
             return "at least one server must be without an event"
-        return "only the kind llm can stream" if self.stream and self.kind != "llm" else ""
+        return "only the kind llm can stream" if self.stream and self.kind != "llm" else self._combining_problem
+
+    @property
+    def _combining_problem(self) -> str:
+        if self.combine_limit and (not self.stated_slots or self.uses_get or self.kind == "task"):
+            return "combine_limit needs stated slots, and POST requests that are no tasks"
+        return "" if self.batch_fault in ("", *BATCH_FAULTS) else f"the batch faults are {', '.join(BATCH_FAULTS)}"
 
     @property
     def longest_seconds(self) -> float:
@@ -164,6 +174,8 @@ class Scene:
         flags = ["--jobs"] if self.has_jobs else []
         if self.stated_slots:
             flags.append(f"--slots={self.stated_slots}")
+        if self.combine_limit:
+            flags += ["--combine", f"--combine-limit={self.combine_limit}"]
         if self.slo_seconds:
             target = "ttft" if self.stream else "latency"
             flags.append(f"--slo={target}={self.slo_seconds:.3f}s")

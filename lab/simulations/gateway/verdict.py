@@ -27,6 +27,7 @@ class Outcome:
         lost: those of them that failed, or missed the SLO.
         served: in a scene with jobs, the requests and jobs that had succeeded by the last arrival.
         received: each server's inference requests.
+        combined: the requests and jobs that got their answer from a batch.
     """
 
     valid: int = 0
@@ -38,6 +39,7 @@ class Outcome:
     run_seconds: float = 0.0
     received: list[int] = field(default_factory=list)
     violations: dict[str, str] = field(default_factory=dict)
+    combined: int = 0
 
     @property
     def lost_share(self) -> float:

@@ -10,16 +10,20 @@ import pytest
 from lab.clock import loop
 from lab.models.haproxy import Haproxy
 from lab.simulations.__main__ import main
+from lab.simulations.gateway.combining import LOST, TWICE, WRONG
 from lab.simulations.gateway.command import FATAL_HARMS
-from lab.simulations.gateway.generator import draw_calls, draw_scene, draw_shared_scene, draw_sizes
+from lab.simulations.gateway.generator import draw_calls, draw_combining, draw_scene, draw_shared_scene, draw_sizes
 from lab.simulations.gateway.player import judge, play_control, play_gateway, shrink
 from lab.simulations.gateway.rules import RULES, replacing
 from lab.simulations.gateway.scenes import Scene
 from lab.simulations.gateway.verdict import Outcome, find_deficits
 from lab.simulations.gateway.world import World
+from trimtab_gateway.combining.batch import Batch
+from trimtab_gateway.stages import combine
 
 SMALL = Scene(requests=30, work_seconds=0.2, sigma=0.3)
 SHARED = replace(SMALL, has_redis=True, gateways=2, has_jobs=True, states_slots=True)
+COMBINING = replace(SMALL, states_slots=True, combine_limit=32, burst_size=16)
 
 
 @pytest.mark.slow
@@ -44,6 +48,46 @@ def test_two_gateways_with_redis_raise_nothing_and_leak_nothing(seed):
 @pytest.mark.slow
 def test_jobs_whose_commands_are_written_in_parts_reach_redis():
     assert FATAL_HARMS.isdisjoint(play_gateway(replace(draw_shared_scene(20050), requests=20)).violations)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("draw", "seeds"), [(draw_scene, 12), (draw_shared_scene, 2)], ids=["alone", "shared"])
+def test_with_combining_and_faults_no_answer_is_wrong_lost_or_given_twice(draw, seeds):
+    outcomes = [play_gateway(draw_combining(draw(seed))) for seed in range(seeds)]
+    assert not [each.violations for each in outcomes if FATAL_HARMS.intersection(each.violations)]
+    assert sum(each.combined for each in outcomes) > 10 * seeds
+
+
+@pytest.mark.parametrize(
+    ("batch_fault", "is_combined"), [("limit", True), ("reversed", True), ("short", False), ("second-list", False)]
+)
+def test_every_request_succeeds_on_servers_with_faulty_batches(batch_fault, is_combined):
+    outcome = play_gateway(replace(COMBINING, batch_fault=batch_fault))
+    assert (outcome.lost, outcome.violations, outcome.combined > 0) == (0, {}, is_combined)
+
+
+def _split_in_reverse(batch, body, split=Batch.split):
+    return split(batch, body)[::-1]
+
+
+def _answer_twice(*arguments, answer=combine._answer):
+    answer(*arguments)
+    answer(*arguments)
+
+
+@pytest.mark.parametrize(
+    ("name", "replacement", "batch_fault", "harm"),
+    [
+        pytest.param("combining.batch.Batch.split", _split_in_reverse, "", WRONG, id="another's output"),
+        pytest.param("combining.part.select_own", lambda _: (), "", WRONG, id="headers ignored"),
+        pytest.param("admission.hold_queue.HoldQueue.take_back", lambda *_: None, "", LOST, id="no share"),
+        pytest.param("admission.hold_queue.HoldQueue.take_back", lambda *_: None, "short", LOST, id="not requeued"),
+        pytest.param("stages.combine._answer", _answer_twice, "", TWICE, id="two replies"),
+    ],
+)
+def test_a_fault_in_combining_is_a_harm(name, replacement, batch_fault, harm):
+    with replacing({f"trimtab_gateway.{name}": replacement}):
+        assert harm in play_gateway(replace(COMBINING, batch_fault=batch_fault)).violations
 
 
 def test_a_seed_keeps_its_scene():
