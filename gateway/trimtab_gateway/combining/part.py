@@ -80,7 +80,11 @@ def read_part(request: Request, rules: Sequence[CombineRule], headers: bytes, bo
     except ValueError:
         return None
     rule = next((each for each in rules if _find(document, each.input_keys) is not _MISSING), None)
-    if rule is None or any(_find(document, keys) is not _MISSING for keys in rule.unless_keys):
+    if (
+        rule is None
+        or _has_state(request, body)
+        or any(_find(document, keys) is not _MISSING for keys in rule.unless_keys)
+    ):
         return None
     holder = _find(document, rule.input_keys[:-1])
     values = holder[rule.input_keys[-1]]
@@ -112,6 +116,12 @@ def build_body(parts: Sequence[Part]) -> bytes:
     values = from_json(b"[%b]" % b",".join(each for part in parts for each in part.inputs))
     _find(document, first.rule.input_keys[:-1])[first.rule.input_keys[-1]] = values
     return to_json(document)
+
+
+def _has_state(request: Request, body: bytes) -> bool:
+    """Return whether a body has its route's state field, with which it must not run twice. Envoy searches alike."""
+    field = request.classification.route.state_field if request.classification else ""
+    return bool(field) and f'"{field}"'.encode() in body
 
 
 def _find(document: Any, keys: Sequence[str]) -> Any:

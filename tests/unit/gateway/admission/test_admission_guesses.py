@@ -75,6 +75,7 @@ vllm:request_prefill_kv_computed_tokens_sum{engine="0"} 900
     ("owner", "ranking", "problems"),
     [
         pytest.param("vllm", {}, [], id="vLLM"),
+        pytest.param("vllm", {"combine": True}, ["requests are not combined"], id="vLLM with combining"),
         pytest.param("sglang", {}, [], id="SGLang"),
         pytest.param("other", {"admission": Admission(2.0)}, ["the SLO is not enforced for"], id="no metrics"),
         pytest.param("other", {"admission": Admission(2.0, queue="jobs")}, [], id="that, with a limit"),

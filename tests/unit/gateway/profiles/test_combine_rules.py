@@ -3,6 +3,7 @@
 import pytest
 
 from trimtab_common.errors import ConfigError
+from trimtab_gateway.combining.part import read_part
 from trimtab_gateway.pool.routes import ServiceRoutes
 from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.profiles.files import load_profiles
@@ -95,3 +96,18 @@ def test_a_profile_can_say_that_its_server_batches(extend):
 def test_an_invalid_rule_is_refused(extend, rule, cause):
     with pytest.raises(ConfigError, match=cause):
         extend(f"combine: [{{{rule}}}]")
+
+
+@pytest.mark.parametrize(
+    ("body", "is_combined"),
+    [
+        (b'{"instances": [1]}', True),
+        (b'{"instances": [1], "parameters": {"sequence_id": 7}}', False),
+        (b'{"instances": [{"sequence_id": 7}]}', False),
+    ],
+)
+def test_a_request_with_its_routes_state_field_goes_alone(body, is_combined):
+    routes = ServiceRoutes(shipped_profiles())
+    routes.set_profiles([shipped_profiles()["kserve"]], is_llm=False)
+    request = Request({":method": "POST", ":path": "/v1/models/m:predict"}, has_body=True)
+    assert bool(read_part(request, routes.combine_rules(request), b"", body)) == is_combined

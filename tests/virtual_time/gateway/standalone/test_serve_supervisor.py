@@ -138,6 +138,16 @@ def test_a_fleet_that_is_down_at_the_start_gets_the_settings_of_its_kind_later(p
     play({A: None, B: None}, scene)
 
 
+@pytest.mark.parametrize(("kinds", "slots"), [(["ollama"] * 2, 2), (["ollama", "vllm"], None)], ids=str)
+def test_with_combining_the_slots_cover_only_engines_that_do_not_batch(play, kinds, slots):
+    async def scene(world):
+        world.supervisor.apply_fleet(fleet_for("--slots=2", "--combine"))
+        await world.after(5)
+        assert (world.pool.settings.llm, world.pool.settings.admission.slots) == (True, slots)
+
+    play({address: Identity(kind, ("m",)) for address, kind in zip((A, B), kinds, strict=True)}, scene)
+
+
 def test_an_idle_server_that_dies_stops_counting_towards_the_limit(play):
     async def scene(world):
         await world.after(5)
