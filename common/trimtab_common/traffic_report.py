@@ -28,6 +28,7 @@ class Activity:
         finished_seconds: the whole duration of the finished ones, which may have begun before `busy_seconds` did.
         rejected: those that the server answered with a 4xx, unless that only says that it is busy.
         unnoticed_seconds: how long ended tasks still counted as open, because only missing polls showed their ends.
+        riders: the finished ones that shared another request's call, so that the server has not counted them.
     """
 
     finished: float = field(default=0.0, metadata=_AMOUNT)
@@ -38,6 +39,7 @@ class Activity:
     finished_seconds: float = field(default=0.0, metadata=_AMOUNT)
     rejected: float = field(default=0.0, metadata=_AMOUNT)
     unnoticed_seconds: float = field(default=0.0, metadata=_AMOUNT)
+    riders: float = field(default=0.0, metadata=_AMOUNT)
 
     def add(self, other: Activity, factor: float = 1.0) -> None:
         """Add a multiple of another activity."""
@@ -49,6 +51,7 @@ class Activity:
         self.finished_seconds += factor * other.finished_seconds
         self.rejected += factor * other.rejected
         self.unnoticed_seconds += factor * other.unnoticed_seconds
+        self.riders += factor * other.riders
 
 
 @dataclass(slots=True)

@@ -320,8 +320,15 @@ class Spec(Section):
         )
 
     @property
+    def combines_requests(self) -> bool:
+        """Whether gateways send waiting requests to a server as one list."""
+        return self.routing is not None and self.routing.combine
+
+    @property
     def cpu_ignores_load(self) -> bool:
-        """Whether the preset's servers use CPU regardless of load, which makes CPU useless for scaling."""
+        """Whether the servers use CPU regardless of load, which makes CPU useless for scaling."""
+        if self.combines_requests:  # batches form only while every server is busy
+            return True
         if not self.has_signals:  # nothing says that it follows the load, and a GPU server's does not
             return True
         return self.signals.preset in preset_names() and load_preset(self.signals.preset).cpu_ignores_load

@@ -19,8 +19,9 @@ class TrafficCounts:
         busy_seconds: the time of requests on the servers.
         slot_seconds: the same, without any wait in a server for one of its slots.
         replica_seconds: the time for which replicas were serving.
-        served: the requests according to the servers' own metrics.
+        served: the calls according to the servers' own metrics. A combined batch is one call.
         completed_seconds: the whole time on a server of the requests that have succeeded.
+        riders: see `TrafficTotals`, also for the two sums after it.
     """
 
     seconds: float = 0.0
@@ -35,6 +36,14 @@ class TrafficCounts:
     replica_seconds: float = 0.0
     served: float = 0.0
     completed_seconds: float = 0.0
+    riders: int = 0
+    shareable_seconds: float = 0.0
+    response_seconds: float = 0.0
+
+    @property
+    def calls(self) -> int:
+        """The finished requests as the servers count them."""
+        return max(self.finished - self.riders, 0)
 
     def plus(self, other: TrafficCounts) -> TrafficCounts:
         """Return the sum of both counts."""

@@ -39,8 +39,8 @@ class TrafficTotals:
         late: the completions with a waiting caller that took longer than `slo.latency`, including their wait.
         returned_jobs: the refused jobs, which arrive again, and are not in `refusals`.
         riders: the completions and failures that shared another request's call to a server.
-        overhead_seconds: the part of `busy_seconds` that larger batches would have shared.
-        waited_seconds: the time that `completions` have waited for a slot, at gateways that have combined requests.
+        shareable_seconds: the part of `busy_seconds` that larger batches would have saved.
+        response_seconds: the whole time of `completions`, with their wait, at gateways that have combined requests.
     """
 
     since: float = 0.0
@@ -53,8 +53,8 @@ class TrafficTotals:
     late: int = 0
     returned_jobs: int = 0
     riders: int = 0
-    overhead_seconds: float = 0.0
-    waited_seconds: float = 0.0
+    shareable_seconds: float = 0.0
+    response_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +100,7 @@ class Traffic:
         missing: why some traffic may not be counted; empty if all is. The figures are then lower bounds, which may add
             replicas but must not remove any.
         transfers: the requests that are only being uploaded or downloaded. They keep a service awake, but are no work.
+        rider_rps: the recent rate of the requests that shared another request's call.
     """
 
     totals: TrafficTotals = TrafficTotals()
@@ -113,6 +114,7 @@ class Traffic:
     endpoints: Mapping[str, EndpointTraffic] = field(default_factory=dict)
     missing: str = ""
     transfers: int = 0
+    rider_rps: float = 0.0
 
     @property
     def is_complete(self) -> bool:

@@ -1,8 +1,8 @@
-"""The signals of servers without metrics, from what the gateways have measured."""
+"""Supply or correct the servers' signals with what the gateways have measured."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from trimtab_common.policy.base import Slo
@@ -19,6 +19,28 @@ def with_gateway_signals(instances: Iterable[Instance], slo: Slo, stored: RedisV
     if known(stored.traffic) is None:
         return tuple(replace(each, signals=dict.fromkeys(GATEWAY_SIGNALS, Absent(NO_GATEWAY))) for each in instances)
     return tuple(_with_activity(each, stored.activity.get(each.endpoint or "", Activity()), slo) for each in instances)
+
+
+def with_riders(instances: Iterable[Instance], activity: Mapping[str, Activity]) -> tuple[Instance, ...]:
+    """Return the instances with rates and ratios in requests. A server counts a combined batch as one."""
+    return tuple(
+        _add_riders(each, rates.riders) if (rates := activity.get(each.endpoint or "")) and rates.riders else each
+        for each in instances
+    )
+
+
+def _add_riders(instance: Instance, rider_rps: float) -> Instance:
+    calls = instance.signals.get(Signal.RATE)
+    if not isinstance(calls, Fresh):
+        return instance
+    request_rps = calls.value + rider_rps
+    signals = {**instance.signals, Signal.RATE: replace(calls, value=request_rps)}
+    if isinstance(errors := signals.get(Signal.ERRORS), Fresh):
+        signals[Signal.ERRORS] = replace(errors, value=errors.value * calls.value / request_rps)
+    optional = dict(instance.optional_signals)
+    if Signal.RESPONSES in optional:
+        optional[Signal.RESPONSES] += rider_rps
+    return replace(instance, signals=signals, optional_signals=optional)
 
 
 def _with_activity(instance: Instance, rates: Activity, slo: Slo) -> Instance:

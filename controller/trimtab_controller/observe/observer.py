@@ -53,7 +53,7 @@ from trimtab_controller.observe.diagnosis.metric_warnings import MetricWarnings
 from trimtab_controller.observe.diagnosis.metrics_diagnoser import expected_problems
 from trimtab_controller.observe.diagnosis.role_warnings import describe_wrong_roles
 from trimtab_controller.observe.external_queue import ExternalQueue
-from trimtab_controller.observe.gateway_signals import with_gateway_signals
+from trimtab_controller.observe.gateway_signals import with_gateway_signals, with_riders
 from trimtab_controller.observe.kubernetes.discovery import discover_pods
 from trimtab_controller.observe.kubernetes.membership import Membership
 from trimtab_controller.observe.kubernetes.reader import (
@@ -275,7 +275,9 @@ class Observer:
             roster = self.membership.select(policy, kube, evidence)
             queries = answer.signal_queries.get(policy.key, ())
             instances = build_instances(policy, queries, metrics, kube, at, roster=roster)
-            if not policy.spec.has_signals:
+            if policy.spec.has_signals:
+                instances = with_riders(instances, published.activity)
+            else:
                 instances = with_gateway_signals(instances, policy.spec.slo, published)
             instances = self._unavailable.mark_asleep(policy.key, instances, metrics)
             if roster is not None or isinstance(kube.pods, NotAsked):  # else an instance may have an unknown pod

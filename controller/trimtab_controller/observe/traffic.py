@@ -70,6 +70,7 @@ def parse_traffic(
         endpoints=endpoints,
         missing="; ".join(sorted(gaps)),
         transfers=sum(report.transfers for report in reports),
+        rider_rps=sum(activity.riders for activity in rates.values()),
     )
     return traffic, dict(rates)
 
@@ -101,7 +102,7 @@ def _parse_totals(fields: Mapping[str, str]) -> TrafficTotals:
         return parse_number(name, fields.get(name))
 
     counts = ("arrivals", "completions", "failures", "refusals", "late", "returned_jobs", "riders")
-    durations = ("busy_seconds", "completed_seconds", "overhead_seconds", "waited_seconds")
+    durations = ("busy_seconds", "completed_seconds", "shareable_seconds", "response_seconds")
     totals: dict[str, Any] = {name: int(total(name)) for name in counts} | {name: total(name) for name in durations}
     return TrafficTotals(since=total("since") / 1000.0, **totals)
 

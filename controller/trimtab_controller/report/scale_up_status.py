@@ -26,6 +26,7 @@ UNRELATED_TO_SCALE_UP = WAITING | {
     Code.RecurringPeaks,
     Code.FastRises,
     Code.ScalesOnLowPriority,
+    Code.CpuTargetPreventsBatches,
     Code.IdleReplicaCount,
     Code.CannotSleep,
     Code.KeptByTrigger,

@@ -1,6 +1,7 @@
-"""Fits the time of a call to a server to the number of combined requests in it. This module is pure.
+"""Estimates how much of a server's time larger batches would save. This module is pure.
 
-    seconds = overhead + members x seconds per member
+    seconds of a call = overhead + members x seconds per member
+    shareable seconds = overhead x share of the calls that find riders x (1 - mean size / reachable size)
 
 Long inputs take longer and form smaller batches, so one line through all calls would show a gain that does not exist.
 Each route, model and power of two of the body's size therefore has its own line.
@@ -18,6 +19,10 @@ MIN_CALLS = 10
 """Fewer calls cannot show how uncertain their line is."""
 SLOPE_DEVIATIONS = 2.0
 """The standard errors that are added to the time per member. Fewer take noise for a gain, and remove replicas."""
+REACHABLE_SHARE = 0.5
+"""The mean batch may grow to this part of the largest recent one, which reflects every limit on its size. The rest
+absorbs bursts. More saves replicas where calls are mostly overhead, and leaves less room for a rise.
+"""
 MAX_LINES = 256
 """Bounds the memory, since clients choose the paths and the models."""
 
@@ -32,8 +37,15 @@ class _Line:
         self._members_variance = 0.0
         self._seconds_variance = 0.0
         self._covariance = 0.0
+        self._largest_members = 1.0
+        self._calls_with_queue = 0
+        self._combined_share = 0.0
 
-    def add(self, members: int, seconds: float) -> None:
+    def add(self, members: int, seconds: float, *, had_queue: bool) -> None:
+        self._largest_members = max(self._largest_members * (1.0 - 1.0 / MEMORY_CALLS), members)
+        if had_queue:  # a call that goes alone from an empty queue says nothing about the traffic
+            self._calls_with_queue = min(self._calls_with_queue + 1, MEMORY_CALLS)
+            self._combined_share += ((members > 1) - self._combined_share) / self._calls_with_queue
         self._calls = min(self._calls + 1, MEMORY_CALLS)
         weight = 1.0 / self._calls
         extra_members = members - self._mean_members
@@ -45,7 +57,13 @@ class _Line:
         self._covariance = (1.0 - weight) * (self._covariance + weight * extra_members * extra_seconds)
 
     @property
-    def overhead_seconds(self) -> float:
+    def shareable_seconds(self) -> float:
+        """The part of a mean call that larger batches would save."""
+        saved_calls_share = max(1.0 - self._mean_members / (REACHABLE_SHARE * self._largest_members), 0.0)
+        return self._overhead_seconds * self._combined_share * saved_calls_share
+
+    @property
+    def _overhead_seconds(self) -> float:
         """The overhead that the calls prove; 0 unless they differ in size."""
         if self._calls < MIN_CALLS or self._members_variance * self._calls < 1.0:
             return 0.0
@@ -61,8 +79,12 @@ class CallTimes:
     def __init__(self) -> None:
         self._lines: dict[tuple[str, str, int], _Line] = {}
 
-    def record(self, request: Request, members: int, seconds: float) -> float:
-        """Add a successful call that began with this request, and return the time that did not depend on its size."""
+    def record(self, request: Request, members: int, seconds: float, *, had_queue: bool) -> float:
+        """Add a successful call that began with this request, and return its shareable seconds.
+
+        Args:
+            had_queue: whether other requests were waiting when it began.
+        """
         kind = request.path, request.model, (request.body_bytes or request.content_length).bit_length()
         if kind not in self._lines:
             if members == 1:
@@ -70,5 +92,5 @@ class CallTimes:
             if len(self._lines) >= MAX_LINES:
                 del self._lines[next(iter(self._lines))]
             self._lines[kind] = _Line()
-        self._lines[kind].add(members, seconds)
-        return self._lines[kind].overhead_seconds
+        self._lines[kind].add(members, seconds, had_queue=had_queue)
+        return self._lines[kind].shareable_seconds

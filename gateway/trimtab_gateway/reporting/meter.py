@@ -62,6 +62,7 @@ class TrafficMeter:
         self._batches: dict[Hashable, _Batch] = {}  # the running ones, by leader
         self._call_times = CallTimes()
         self._has_combined = False
+        self._started_with_queue: set[Hashable] = set()
         self._follow_ups: dict[Hashable, tuple[Request, Assignment]] = {}  # such as polls and event streams
         self._sockets: set[Hashable] = set()  # without a stated slot, nothing shows whether they work
         self._counts = defaultdict[str, float](float)
@@ -99,6 +100,8 @@ class TrafficMeter:
             return
         if self._pool.routes.classify(request).is_inference:
             self._running[key] = request, assignment
+            if self._has_combined and self._waiting:
+                self._started_with_queue.add(key)
         elif request.holder is not None:
             self._follow_ups[key] = request, assignment
             self._expect_client(request, assignment, assignment.ticket.started)
@@ -109,6 +112,7 @@ class TrafficMeter:
         if leader not in self._running:
             return
         self._has_combined = True
+        self._started_with_queue.discard(leader)
         batch = _Batch(self._running[leader][1], 1 + len(riders))
         self._batches[leader] = batch
         for key in riders:
@@ -127,8 +131,8 @@ class TrafficMeter:
         members = [key for key in (leader, *riders) if key in self._members]
         if succeeded:
             batch.answered_at = ended_at
-            self._counts["riders"] += len(members) - 1
-            self._record_call(request, batch.size, ended_at - assignment.ticket.started)
+            self._count_riders(assignment, len(members) - 1)
+            self._record_call(request, batch.size, ended_at - assignment.ticket.started, had_queue=True)
         else:
             self._waiting.update((key, self._members.pop(key)[0]) for key in members)
 
@@ -151,6 +155,8 @@ class TrafficMeter:
     def _record_lone_end(self, key: Hashable, arrived_at: float, now: float) -> None:
         is_socket = key in self._sockets
         self._sockets.discard(key)
+        had_queue = key in self._started_with_queue
+        self._started_with_queue.discard(key)
         running = self._running.pop(key, None)
         routed = running or self._follow_ups.pop(key, None)
         if routed is None:
@@ -184,7 +190,7 @@ class TrafficMeter:
             self._counts["completed_seconds"] += seconds
             self._count_completion(request, assignment, arrived_at, answered_at)
             if self._has_combined:
-                self._record_call(request, 1, seconds)
+                self._record_call(request, 1, seconds, had_queue=had_queue)
 
     def _record_member_end(self, request: Request, batch: _Batch, arrived_at: float) -> None:
         """Count a member of a batch as a request of its own, which took an equal share of the server's time."""
@@ -192,7 +198,7 @@ class TrafficMeter:
         activity.finished += 1
         if batch.answered_at is None:  # its client has left
             self._counts["failures"] += 1
-            self._counts["riders"] += 1
+            self._count_riders(batch.assignment, 1)
             return
         seconds = (batch.answered_at - batch.assignment.ticket.started) / batch.size
         activity.finished_seconds += seconds
@@ -202,18 +208,21 @@ class TrafficMeter:
     def _count_completion(
         self, request: Request, assignment: Assignment, arrived_at: float, answered_at: float
     ) -> None:
-        started_at = assignment.ticket.started
         self._counts["completions"] += 1
         if self._has_combined:
-            self._counts["waited_seconds"] += max(started_at - arrived_at, 0.0)
+            self._counts["response_seconds"] += max(answered_at - arrived_at, 0.0)
         if request.traffic.has_caller:
             activity = self._activity[assignment.engine.endpoint]
             activity.timed += 1
-            activity.timed_seconds += answered_at - started_at
+            activity.timed_seconds += answered_at - assignment.ticket.started
             self._counts["late"] += answered_at - arrived_at > self._target_seconds
 
-    def _record_call(self, request: Request, members: int, seconds: float) -> None:
-        self._counts["overhead_seconds"] += self._call_times.record(request, members, seconds)
+    def _count_riders(self, assignment: Assignment, riders: int) -> None:
+        self._counts["riders"] += riders
+        self._activity[assignment.engine.endpoint].riders += riders
+
+    def _record_call(self, request: Request, members: int, seconds: float, *, had_queue: bool) -> None:
+        self._counts["shareable_seconds"] += self._call_times.record(request, members, seconds, had_queue=had_queue)
 
     def _expect_client(self, request: Request, assignment: Assignment, now: float) -> None:
         """Note how long a bound request's client may return. One with a task is done once it has fetched it."""

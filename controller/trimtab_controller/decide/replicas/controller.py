@@ -18,7 +18,7 @@ from trimtab_controller.decide.replicas.measure.saturation import (
     scale_up_pressure,
 )
 from trimtab_controller.decide.replicas.measure.worker_queue import report_bottleneck
-from trimtab_controller.decide.replicas.plan import hpa_plan, preconditions
+from trimtab_controller.decide.replicas.plan import cpu_target, hpa_plan, preconditions
 from trimtab_controller.decide.replicas.plan.concurrency_target import current_requests_target, propose_requests_target
 from trimtab_controller.decide.replicas.plan.guards import GuardContext
 from trimtab_controller.decide.replicas.plan.hpa_plan import with_hold
@@ -85,6 +85,7 @@ def _plan_autoscaler(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     )
     plan = with_hold(plan, deadline_miss_reason(demand.due_jobs_floor, rules.max.ceiling))
     plan = with_hold(plan, preconditions.schedule_override(rules, view.hpa))
+    plan = with_hold(plan, cpu_target.why_cpu_target_prevents_batches(view), cpu_target.FIELD)
 
     # An HPA is created only for instances that report now: after a reinstall, the user's own HPA may still be to come.
     is_sampled = preconditions.has_fresh_samples(view) if view.hpa is None else state.sampled

@@ -88,21 +88,21 @@ def _is_bypassed(view: ServiceView, state: SlotsState) -> bool:
     lag_seconds = 2.0 * window_seconds + view.service.store_lag_seconds  # of the servers' rates
     for windows in BYPASS_WINDOWS:
         span = traffic_history.span_of(state.spans, seconds=windows * window_seconds)
-        sent = _finished_within(state, span.seconds + lag_seconds)
+        sent = _calls_within(state, span.seconds + lag_seconds)
         sent += state.reading.open_requests  # some servers count a request when it arrives
         if span.served > sent + BYPASS_DEVIATIONS * sqrt(sent + 1.0):
             return True
     return False
 
 
-def _finished_within(state: SlotsState, seconds: float) -> float:
-    """Return the requests that have finished in this time, interpolated between two spans."""
+def _calls_within(state: SlotsState, seconds: float) -> float:
+    """Return the calls that have finished in this time, interpolated between two spans."""
     longer = traffic_history.span_of(state.spans, seconds=seconds)
     shorter = next((span for span in reversed(state.spans) if span.seconds < seconds), longer)
     if shorter is longer:
-        return longer.finished
+        return longer.calls
     share = (seconds - shorter.seconds) / (longer.seconds - shorter.seconds)
-    return shorter.finished + share * (longer.finished - shorter.finished)
+    return shorter.calls + share * (longer.calls - shorter.calls)
 
 
 def missing_traffic(view: ServiceView) -> str:

@@ -8,6 +8,7 @@ from math import fsum, sqrt
 from trimtab_controller.decide.admission import MAX_PLAUSIBLE_RPS
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.slots_state import TrafficCounts, TrafficReading
+from trimtab_controller.model.snapshot import known
 from trimtab_controller.model.traffic import Traffic
 
 HISTORY_SECONDS = 1800.0
@@ -57,9 +58,19 @@ def counts_between(
         busy_seconds=busy_seconds,
         slot_seconds=min(busy_seconds, slots * replica_seconds),
         replica_seconds=replica_seconds,
-        served=seconds * fsum(member.facts.served for member in view.serving),
+        served=seconds * _served_calls_per_second(view),
         completed_seconds=max(after.totals.completed_seconds - before.totals.completed_seconds, 0.0),
+        riders=max(after.totals.riders - before.totals.riders, 0),
+        shareable_seconds=max(after.totals.shareable_seconds - before.totals.shareable_seconds, 0.0),
+        response_seconds=max(after.totals.response_seconds - before.totals.response_seconds, 0.0),
     )
+
+
+def _served_calls_per_second(view: ServiceView) -> float:
+    """Return the servers' own count, without the riders that have been added to their rates."""
+    traffic = known(view.service.traffic)
+    rider_rps = 0.0 if traffic is None else traffic.rider_rps
+    return max(fsum(member.facts.served for member in view.serving) - rider_rps, 0.0)
 
 
 def extend_spans(spans: Sequence[TrafficCounts], latest: TrafficCounts) -> tuple[TrafficCounts, ...]:

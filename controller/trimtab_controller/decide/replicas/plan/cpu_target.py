@@ -14,7 +14,7 @@ from trimtab_controller.decide.proposal import TargetMove
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.hpa_model.behavior import parse_tolerance
 from trimtab_controller.model.plan import ServiceLevel
-from trimtab_controller.model.reason import Code
+from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import CpuTargetState
 from trimtab_controller.model.snapshot import HpaView
 
@@ -40,6 +40,19 @@ MAX_TICK_SECONDS = 60.0
 def current_cpu_target(view: HpaView | None) -> int | None:
     """Return the HPA's CPU target in percent of the request, or None if it has none."""
     return None if view is None else view.spec.target("cpu")
+
+
+def why_cpu_target_prevents_batches(view: ServiceView) -> Reason | None:
+    """Return a reason if requests are combined, and the policy or the user's own autoscaler has a CPU target."""
+    spec = view.policy.spec
+    if not spec.combines_requests or spec.scaling is None:
+        return None
+    percent = None
+    if "cpu" in spec.scaling.named_fields:
+        percent = None if spec.scaling.cpu is None else spec.scaling.cpu.target
+    elif view.hpa is not None and not view.hpa.created:
+        percent = current_cpu_target(view.hpa)
+    return None if percent in {None, UNREACHABLE_CPU_PERCENT} else Code.CpuTargetPreventsBatches()
 
 
 def record_cpu_evidence(

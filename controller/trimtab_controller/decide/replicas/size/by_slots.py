@@ -12,6 +12,7 @@ from dataclasses import replace
 from math import ceil, sqrt
 from typing import NamedTuple
 
+from trimtab_controller.decide.replicas.measure.batches import batches_of, recent_batches
 from trimtab_controller.decide.replicas.measure.gateway_traffic import missing_traffic
 from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.measure.open_work import OpenWork, count_open_work
@@ -104,19 +105,20 @@ def size_fleet(view: ServiceView, state: SlotsState, warm_up_seconds: float) -> 
     )
 
 
-def _slack(view: ServiceView, seconds: float) -> float:
-    """Return the wait to plan for, in request durations."""
+def _slack(view: ServiceView, seconds: float, batch_size: float) -> float:
+    """Return the wait to plan for, in request durations. A member of a batch takes as long as all of it."""
     slo = view.policy.spec.slo
     is_binding = slo.sets_latency_target and seconds < slo.latency
-    return max(slo.latency / seconds - SLOW_REQUEST_FACTOR, MIN_SLACK if is_binding else DEFAULT_SLACK)
+    return max(slo.latency / seconds - SLOW_REQUEST_FACTOR * batch_size, MIN_SLACK if is_binding else DEFAULT_SLACK)
 
 
 def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up_seconds: float) -> Sizing:
     """Size a fleet whose request duration is known. It grows only if it would without the noise in its load."""
     slo = view.policy.spec.slo
     slots = units_per_replica(state)
-    seconds = unit_seconds(state)
-    slack = _slack(view, seconds)
+    batches = recent_batches(slo, state)
+    seconds = unit_seconds(state) * batches.time_share
+    slack = _slack(view, seconds, batches.size)
     waiting = 0.0 if work.is_blocked else work.waiting
     at_once = ceil((work.running + work.waiting + work.in_servers) / slots)
     arrivals, span_seconds = steady_arrivals(state.spans)
@@ -164,6 +166,7 @@ def _without_noise(view: ServiceView, state: SlotsState, load_slots: float, arri
     """Return the last half hour's mean load if chance explains the rise above it, and otherwise the load."""
     history = state.spans[-1]
     mean_slots = _own_share(view) * history.slot_seconds / history.seconds
+    mean_slots *= batches_of(view.policy.spec.slo, history).time_share
     # Fewer arrivals mean a sudden change or rare requests, and neither can wait for more evidence.
     standard_error = load_slots / sqrt(max(arrivals, ENOUGH_ARRIVALS))
     is_noise = 0.0 < load_slots - mean_slots < NOISE_DEVIATIONS * standard_error
@@ -203,7 +206,7 @@ def estimate_slot_demand(
         model = replace(model, recent_demand=RecentDemandState())
     needs = sliding_window_max(earlier_needs, sizing.steady_replicas, view.now, hold_seconds)
     slots = replace(slots, needs=needs)
-    peak = RecentPeak(max(int(needs[0][1]), _proven_replicas(slots, sizing.arrival_rps)), hold_seconds)
+    peak = RecentPeak(max(int(needs[0][1]), _proven_replicas(view, slots, sizing.arrival_rps)), hold_seconds)
     for_due_jobs = due_jobs_floor(view, sizing.busy_replicas, warm_up_seconds)
     calculation = sizing.calculation
     estimate = DemandEstimate(
@@ -223,12 +226,13 @@ def estimate_slot_demand(
     return estimate, slots
 
 
-def _proven_replicas(state: SlotsState, arrival_rps: float) -> int:
+def _proven_replicas(view: ServiceView, state: SlotsState, arrival_rps: float) -> int:
     """Return the replicas that can serve a rate even if most of their slots add no throughput."""
     if not arrival_rps:
         return 0
     factor = 1.0 if is_contended(state) else UNPROVEN_THROUGHPUT
-    return ceil(arrival_rps / max(factor * state.speed.peak_rps, 1.0 / state.speed.request_seconds))
+    seconds = state.speed.request_seconds * recent_batches(view.policy.spec.slo, state).time_share
+    return ceil(arrival_rps / max(factor * state.speed.peak_rps, 1.0 / seconds))
 
 
 def _missing_data(view: ServiceView, load: Load, state: SlotsState) -> str:

@@ -1,0 +1,51 @@
+"""Estimate what a fleet that gets combined requests would need with larger batches.
+
+Such a fleet is busy at almost any size, because fewer replicas get larger batches. The gateways report the time that
+the largest reachable batches would save. The latency target decides how much of that is planned with.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from trimtab_common.policy.base import Slo
+from trimtab_controller.decide.replicas.measure.slot_speed import ENOUGH_FINISHED
+from trimtab_controller.decide.replicas.measure.traffic_history import span_of
+from trimtab_controller.model.slots_state import SlotsState, TrafficCounts
+
+MEAN_SLO_SHARE = 0.5
+"""Batches may grow until the mean response takes this part of the target. More saves replicas, and misses more."""
+MAX_GROWTH = 4.0
+"""The most by which one scale-down multiplies the batch size. More converges sooner, and trusts the estimate more."""
+LATE_BUDGET_SHARE = 0.5
+"""Batches do not grow while late requests use this part of the error budget, as a mean hides a slow minority."""
+
+
+class Batches(NamedTuple):
+    """The batches of a span of time. Both figures are 1 if no requests were combined.
+
+    Args:
+        size: the mean number of requests in a call.
+        time_share: the part of the slots' busy time that would remain with larger batches.
+    """
+
+    size: float = 1.0
+    time_share: float = 1.0
+
+
+def recent_batches(slo: Slo, state: SlotsState) -> Batches:
+    """Return the batches of the requests from which the current duration is measured."""
+    return batches_of(slo, span_of(state.spans, finished=ENOUGH_FINISHED))
+
+
+def batches_of(slo: Slo, span: TrafficCounts) -> Batches:
+    """Return a span's batches. A response time grows at most in proportion to their size."""
+    if not (span.riders and span.response_seconds and span.busy_seconds):
+        return Batches()
+    size = span.finished / max(span.calls, 1)
+    completed = span.finished - span.failed
+    if span.late + span.refused > LATE_BUDGET_SHARE * (1.0 - slo.quantile) * completed:
+        return Batches(size)
+    growth = min(max(MEAN_SLO_SHARE * slo.latency * completed / span.response_seconds, 1.0), MAX_GROWTH)
+    shareable = min(span.shareable_seconds / span.busy_seconds, 1.0)
+    return Batches(size, 1.0 - shareable * (1.0 - 1.0 / growth))

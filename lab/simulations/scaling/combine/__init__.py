@@ -1,0 +1,1 @@
+"""The autoscaler with and without `routing.combine`."""
