@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from trimtab._project import DOCS
 from trimtab_gateway.commands.compare.differences import Differences
-from trimtab_gateway.commands.compare.verdict import MIN_PAIRS, Row
+from trimtab_gateway.commands.compare.verdict import (
+    FALSE_VERDICT_RATE,
+    MIN_PAIRS,
+    Pair,
+    compute_p_value,
+    judge,
+    summarise,
+)
 
 MAX_DIFFERENCE = 0.002
 """Rounding in a float model stays below this. Quantisation to 8 bits with a scale for each batch exceeds it."""
@@ -43,13 +52,10 @@ class Advice:
         return "\n".join([*lines, f"{conclusion}: {self.reason}."])
 
 
-def advise(row: Row | None, differences: Differences, combined_requests: int) -> Advice:
-    """Return the advice, given the speed of both sides if any pair of rounds has ended."""
-    gain = None
-    if row is not None and row.direct.requests_per_second:
-        gain = row.trimtab.requests_per_second / row.direct.requests_per_second
+def advise(pairs: Sequence[Pair], differences: Differences, combined_requests: int) -> Advice:
+    """Return the advice, given the pairs of rounds that have ended."""
     if combined_requests:
-        objection = _object_to_results(differences) or _object_to_speed(row, gain)
+        objection = _object_to_results(differences) or _object_to_speed(pairs)
     else:
         objection = (
             "no request was combined, so this run says nothing about it; "
@@ -58,7 +64,7 @@ def advise(row: Row | None, differences: Differences, combined_requests: int) ->
     return Advice(
         recommended=not objection,
         reason=objection or "it is faster, and these requests' results differ by no more than rounding",
-        gain=gain,
+        gain=_measure_gain(pairs),
         combined_requests=combined_requests,
         compared_results=differences.compared,
         largest_difference=differences.largest,
@@ -82,12 +88,22 @@ def _object_to_results(differences: Differences) -> str:
     return f"it changes the results by more than rounding does ({MAX_DIFFERENCE:g})"
 
 
-def _object_to_speed(row: Row | None, gain: float | None) -> str:
-    """Return why the speed speaks against combining; empty if it does not."""
-    if row is not None and row.more_failures == "trimtab":
+def _object_to_speed(pairs: Sequence[Pair]) -> str:
+    """Return why the throughput speaks against combining; empty if it does not."""
+    if judge("", pairs, row_count=1).more_failures == "trimtab":
         return "more requests fail with it"
-    if row is None or gain is None or row.rounds < MIN_PAIRS:
+    log_gains = [math.log(gain) for pair in pairs if (gain := _measure_gain([pair]))]
+    if len(log_gains) < MIN_PAIRS:
         return "too few rounds have ended to judge its speed; raise --duration"
-    if gain < MIN_GAIN:
+    if (_measure_gain(pairs) or 0.0) < MIN_GAIN:
         return "these requests gain little or nothing from it"
-    return "" if row.verdict == "faster" else "its gain is within the spread between rounds; raise --duration"
+    if sum(log_gains) <= 0 or compute_p_value(log_gains) >= FALSE_VERDICT_RATE:
+        return "its gain is within the spread between rounds; raise --duration"
+    return ""
+
+
+def _measure_gain(pairs: Sequence[Pair]) -> float | None:
+    """Return the ratio of the sides' throughputs; None if no request has succeeded alone."""
+    combined_rps = summarise([pair.trimtab for pair in pairs]).requests_per_second
+    alone_rps = summarise([pair.direct for pair in pairs]).requests_per_second
+    return combined_rps / alone_rps if alone_rps else None

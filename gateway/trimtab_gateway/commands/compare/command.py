@@ -129,9 +129,8 @@ async def _measure(
     finally:
         for warning in gateway.read_warnings():
             print_safe(f"gateway: {warning}", sys.stderr)
-        rows = comparison.judge()
-        advice = advise(next(iter(rows), None), differences, gateway.combined_requests) if arguments.combine else None
-        print_safe(_format_results(arguments, plan, rows, advice, is_complete=is_complete))
+        advice = advise(comparison.pairs, differences, gateway.combined_requests) if arguments.combine else None
+        print_safe(_format_results(arguments, plan, comparison.judge(), advice, is_complete=is_complete))
         sys.stdout.flush()
 
 

@@ -92,6 +92,11 @@ class Comparison:
                 if now() + _count_seconds(pair) / 2 >= share_end:  # another pair would end further from it
                     break
 
+    @property
+    def pairs(self) -> list[Pair]:
+        """The pairs of rounds of all sources, without the warm-up."""
+        return [pair for pairs in self._pairs.values() for pair in pairs]
+
     def judge(self) -> list[Row]:
         """Return a row for each source that has a pair of rounds."""
         return [judge(name, pairs, row_count=len(self._sources)) for name, pairs in self._pairs.items()]

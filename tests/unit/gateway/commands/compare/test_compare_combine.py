@@ -13,7 +13,7 @@ from trimtab_gateway.commands.compare.combining import advise
 from trimtab_gateway.commands.compare.differences import Differences, measure_difference
 from trimtab_gateway.commands.compare.player import Request
 from trimtab_gateway.commands.compare.responses import Result
-from trimtab_gateway.commands.compare.verdict import Pair, Round, judge
+from trimtab_gateway.commands.compare.verdict import Pair, Round
 from trimtab_gateway.profiles.catalog import shipped_profiles
 
 
@@ -46,11 +46,11 @@ def differences_of(*rounds):
     return differences
 
 
-def row_of(gains=(2, 2, 2), failures=0):
+def pairs_of(gains=(2, 2, 2), failures=0):
     def play(seconds, failures=0):
-        return Round([Result(latency_seconds=seconds)] * 50 + [Result(failure="timeout")] * failures, seconds)
+        return Round([Result(latency_seconds=1)] * 50 + [Result(failure="timeout")] * failures, seconds)
 
-    return judge("requests", [Pair(play(1 / gain, failures), play(1)) for gain in gains], row_count=1)
+    return [Pair(play(1 / gain, failures), play(1)) for gain in gains]
 
 
 def encoded(*numbers):
@@ -61,27 +61,27 @@ EQUAL = [(False, [1, 0]), (True, [1, 0])]
 
 
 @pytest.mark.parametrize(
-    ("rounds", "row", "combined", "conclusion"),
+    ("rounds", "pairs", "combined", "conclusion"),
     [
-        pytest.param(EQUAL, row_of(), 9, "Turn --combine on", id="equal"),
-        pytest.param([(False, encoded(1, 0)), (True, encoded(1, 1e-4))], row_of(), 9, "Turn", id="rounding in base64"),
-        pytest.param([(True, [1, 0.1]), (False, [1, 0])], row_of(), 9, "off: it changes", id="changed"),
-        pytest.param([*EQUAL, (False, [1, 0.1]), (True, [1, 0.1])], row_of(), 9, "even without", id="random model"),
-        pytest.param(EQUAL, row_of(), 0, "off: no request was combined", id="none combined"),
-        pytest.param(EQUAL[1:], row_of(), 9, "could not be compared", id="none compared"),
-        pytest.param(EQUAL, row_of(failures=5), 9, "off: more requests fail", id="failures"),
-        pytest.param(EQUAL, row_of([1.05] * 3), 9, "off: these requests gain little", id="small gain"),
-        pytest.param(EQUAL, row_of([0.9, 3, 1.2]), 9, "within the spread", id="unsteady gain"),
-        pytest.param(EQUAL, row_of([2]), 9, "too few rounds", id="one round"),
-        pytest.param(EQUAL, None, 9, "too few rounds", id="no round"),
+        pytest.param(EQUAL, pairs_of(), 9, "Turn --combine on", id="equal"),
+        pytest.param([(False, encoded(1, 0)), (True, encoded(1, 1e-4))], pairs_of(), 9, "Turn", id="base64"),
+        pytest.param([(True, [1, 0.1]), (False, [1, 0])], pairs_of(), 9, "off: it changes", id="changed"),
+        pytest.param([*EQUAL, (False, [1, 0.1]), (True, [1, 0.1])], pairs_of(), 9, "even without", id="random model"),
+        pytest.param(EQUAL, pairs_of(), 0, "off: no request was combined", id="none combined"),
+        pytest.param(EQUAL[1:], pairs_of(), 9, "could not be compared", id="none compared"),
+        pytest.param(EQUAL, pairs_of(failures=5), 9, "off: more requests fail", id="failures"),
+        pytest.param(EQUAL, pairs_of([1.05] * 3), 9, "off: these requests gain little", id="small gain"),
+        pytest.param(EQUAL, pairs_of([0.9, 3, 1.2]), 9, "within the spread", id="unsteady gain"),
+        pytest.param(EQUAL, pairs_of([2]), 9, "too few rounds", id="one round"),
+        pytest.param(EQUAL, [], 9, "too few rounds", id="no round"),
     ],
 )
-def test_combining_is_advised_only_if_it_is_faster_with_equal_results(rounds, row, combined, conclusion):
-    assert conclusion in advise(row, differences_of(*rounds), combined).describe().splitlines()[-1]
+def test_combining_is_advised_only_if_it_is_faster_with_equal_results(rounds, pairs, combined, conclusion):
+    assert conclusion in advise(pairs, differences_of(*rounds), combined).describe().splitlines()[-1]
 
 
 def test_the_report_has_the_gain_and_the_line_with_the_largest_difference():
-    text = advise(row_of(), differences_of(*EQUAL, (True, [0.8, 0]), (True, [0.9, 0])), 9).describe()
+    text = advise(pairs_of(), differences_of(*EQUAL, (True, [0.8, 0]), (True, [0.9, 0])), 9).describe()
     assert "2.00 times" in text
     assert "in 3 results: 0.2, for line 7" in text
 
