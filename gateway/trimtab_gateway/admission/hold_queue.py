@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from copy import copy
+from functools import partial
 from itertools import compress, islice
 from math import inf
 from operator import attrgetter
@@ -249,8 +251,7 @@ class HoldQueue:
             answered_at = min(waiter.request.answered_at, now)
             self._response_seconds.add(answered_at - waiter.permit.granted_at, 1.0, now)
             self.tally.record_response(waiter, self.terms.rules, answered_at)
-        self.ledger.free(waiter)
-        self.on_change(waiter.has_slot)
+        self._free_slot(waiter)
 
     def refuse(self, waiter: Waiter, reason: Refusal) -> None:
         """End a request's wait with an error and a time to retry, or by forwarding it if it may not be refused."""
@@ -285,6 +286,23 @@ class HoldQueue:
         self._tenants_of(waiter).record_admission(waiter.tenant, waiter.work, self._clock.monotonic())
         self.tally.record_admission(waiter, sent_at)
         waiter.held.on_admitted("")
+
+    def requeue(self, waiter: Waiter) -> Callable[[], None]:
+        """Let an admitted request wait again, with its old rank and deadline. Return what frees its old slot."""
+        admitted = copy(waiter)
+        self.tally.record_end(waiter)
+        if waiter.permit is not None:
+            self._tenants_of(waiter).record_end(waiter.tenant, waiter.permit.work)
+        waiter.is_decided = waiter.has_slot = False
+        waiter.permit = waiter.engine = None
+        waiter.endpoint = ""
+        waiter.is_requeued = True
+        self._hold(waiter, self._awaiting_permits)
+        return partial(self._free_slot, admitted)
+
+    def _free_slot(self, waiter: Waiter) -> None:
+        self.ledger.free(waiter)
+        self.on_change(waiter.has_slot)
 
     # Events
 

@@ -65,7 +65,7 @@ class Passage:
     def __exit__(self, *_: object) -> None:
         if self.batch is not None:  # the client has left, and the batch goes on for the others
             leave = partial(self._queue.leave, self.waiter, succeeded=False)
-            self.batch.add_done_callback(lambda _: leave())
+            self.batch.add_done_callback(lambda _: release_later(self.busy_seconds, leave))
         elif not self._has_left:
             release_later(self.busy_seconds, partial(self._queue.leave, self.waiter, succeeded=self.has_succeeded))
         del self.waiter  # it refers back to this object, which would otherwise wait for the garbage collector
@@ -111,6 +111,17 @@ class Passage:
             queue.admit(self.waiter, need, prompt)
         else:
             queue.refuse(self.waiter, Refusal.QUEUE_FULL)
+        return await self._wait_for_permit()
+
+    async def readmit(self) -> str:
+        """Wait for another slot, because the connection of the request's batch has failed. Otherwise like `admit`."""
+        self._decision = Promise()
+        release_later(self.busy_seconds, self._queue.requeue(self.waiter))
+        self.busy_seconds = 0.0
+        return await self._wait_for_permit()
+
+    async def _wait_for_permit(self) -> str:
+        queue = self._queue
         try:
             await self._decision
         except WaitExpired:

@@ -71,7 +71,7 @@ class Tally:
         """Count a request that is about to be routed."""
         self.record_end_of_wait(waiter)
         self.in_flight[waiter.traffic].add(waiter)
-        if not waiter.traffic.is_demand or not waiter.is_counted:
+        if not waiter.traffic.is_demand or not waiter.is_counted or waiter.is_requeued:
             return
         wait_seconds = now - waiter.arrived_at
         self.counters.count_admission(wait_seconds, waiter.uncached_bytes, is_low_priority=waiter.traffic.yields)

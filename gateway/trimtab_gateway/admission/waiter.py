@@ -178,6 +178,7 @@ class Waiter:
         has_slo: whether the user has stated an SLO that applies to it.
         is_prediction: whether it is inference other than an LLM's generation.
         is_decided: whether it has been admitted or refused, or has left.
+        is_requeued: whether it was admitted before, and the connection of its batch has failed.
         had_cold_start: whether it has waited for a cold start, and so keeps that longer deadline.
         slack_seconds: how long it can wait and still meet the SLO.
         slot_rank: a time that orders the claims for slots at all gateways.
@@ -200,6 +201,7 @@ class Waiter:
     has_slo: bool
     is_prediction: bool = False
     is_decided: bool = False
+    is_requeued: bool = False
     had_cold_start: bool = False
     need: Need = Need.NOTHING
     bypasses_limit: bool = False  # the concurrency limit applies only to the service's jobs and workers

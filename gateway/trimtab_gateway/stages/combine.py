@@ -28,6 +28,7 @@ from trimtab_gateway.runtime.promise import Promise
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.metrics import metrics_of
 from trimtab_gateway.services.service import Service, Shared
+from trimtab_gateway.stages.routing import PROBE_GRACE_SECONDS
 
 CALLERS_FAULTS = frozenset({HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND})
 """A wrong key or model says nothing about batches, and must not end them for the other callers."""
@@ -52,10 +53,12 @@ async def admit_or_combine(
     engine = service.pool.members.engine(engine_name)
     part = waiter.part if engine is not None else None  # a member of a failed batch has none
     if part and engine and passage.holds_server_slot and service.hold_queue.waiters:
-        run = _BatchRun(service, proxy.picker.directory.shared, waiter, part, engine)
+        run = _BatchRun(service, proxy.picker.directory.shared, passage, part, engine)
         passage.batch = run.start()
         await run.ended
         passage.batch = None
+        if passage.busy_seconds:  # its server is gone, and Envoy would retry it on another without a slot
+            engine_name = await passage.readmit()
     proxy.call.must_drain = must_drain
     if waiter.share is None:
         return engine_name
@@ -97,11 +100,12 @@ class _BatchRun:
         ended: done once the leader has its share, or has to go alone.
     """
 
-    def __init__(self, service: Service, shared: Shared, leader: Waiter, part: Part, engine: Engine) -> None:
+    def __init__(self, service: Service, shared: Shared, passage: Passage, part: Part, engine: Engine) -> None:
         self._service = service
         self._queue = service.hold_queue
         self._shared = shared
-        self._leader = leader
+        self._passage = passage
+        self._leader = passage.waiter
         self._engine = engine
         self._limit = service.batches.limit_of(engine.server, part.rule)
         input_limit = service.pool.settings.combine_limit or DEFAULT_COMBINE_LIMIT
@@ -204,6 +208,8 @@ class _BatchRun:
         now = self._shared.clock.monotonic()
         if isinstance(error, client.NoAnswer):
             service.pool.health.suspect(assignment.engine.server)
+            if not str(error).startswith(client.TIMED_OUT):  # the leader stays on a slow server, to show if it hangs
+                self._passage.busy_seconds = PROBE_GRACE_SECONDS
         self._limit.record_failure(self._batch.inputs, len(self._batch.parts), now - assignment.ticket.started, now)
         metrics_of(assignment.engine.server).failed_batches += 1
         service.batches.log.failed(

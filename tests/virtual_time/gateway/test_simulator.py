@@ -66,6 +66,12 @@ def test_every_request_succeeds_on_servers_with_faulty_batches(batch_fault, is_c
     assert (outcome.lost, outcome.violations, outcome.combined > 0) == (0, {}, is_combined)
 
 
+def test_the_leader_of_a_batch_on_a_crashed_server_waits_for_another_slot():
+    scene = replace(COMBINING, requests=60, burst_size=1, load=3.0, restart_at=0.5)
+    outcome = play_gateway(scene)
+    assert (outcome.lost, outcome.violations) == (0, {})
+
+
 def _split_in_reverse(batch, body, split=Batch.split):
     return split(batch, body)[::-1]
 
