@@ -246,6 +246,7 @@ def under(prefix: str, *edits: Edit) -> list[Edit]:
 
 FASTAPI, VLLM = ("fastapi",), ("vllm",)
 QUERY = "sum by ($by) (my_metric{$selector})"
+SLOTS = {"spec.concurrency": {"perInstance": 64}}
 OUTPUT = {"spec.concurrency.output": {"kind": "bullmq", "queue": "jobs"}}
 NO_SCHEDULE = {"spec.scaling.schedules": []}
 EDITS = [
@@ -308,6 +309,8 @@ EDITS = [
         Edit("balancer", "envoy"),
         Edit("timeout", "90s"),
         Edit("sticky", "cookie"),
+        Edit("combine", value=True, also=SLOTS),
+        Edit("combineLimit", 64, also=SLOTS | {"spec.routing.combine": True}),
         Edit("serverName", "llm.default.svc"),
         Edit("offloadedCacheTokens", 1_000_000),
     ),
