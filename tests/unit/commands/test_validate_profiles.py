@@ -11,7 +11,7 @@ from lab.manual import BLOCK
 from trimtab_controller.cli import main
 from trimtab_gateway.profiles.files import load_profiles
 
-EXAMPLE, OUTCOMES, EXTENSION = (
+EXAMPLE, OUTCOMES, COMBINING, EXTENSION = (
     text for _, text in BLOCK.findall((ROOT / "docs/profiles.md").read_text()) if "kind:" in text
 )
 POLICY = ROOT / "policies/vllm.yaml"
@@ -90,6 +90,7 @@ def test_the_json_schema_takes_one_route_in_place_of_a_list():
     assert [option["type"] for option in match["anyOf"]] == ["array", "string"]
 
 
-def test_the_manuals_outcomes_are_valid():
-    Path("outcomes.yaml").write_text(OUTCOMES)
-    assert main(["validate", "outcomes.yaml"]) == 0
+@pytest.mark.parametrize("text", [OUTCOMES, COMBINING], ids=["outcomes", "combining"])
+def test_the_manuals_other_profiles_are_valid(text):
+    Path("other.yaml").write_text(text)
+    assert main(["validate", "other.yaml"]) == 0
