@@ -29,26 +29,28 @@ WARM_UP_CLIENTS = 4
 WARM_UP_SECONDS = 0.3
 PHASE_SECONDS = 5.0
 FIRST_TRIAL_SHARE = 0.9
-"""The search for the rate within the SLO starts at this share of the router's own throughput."""
+"""The search for the rate within the SLO starts at this share of the rate that would just miss it without randomness."""
 CHECKED_INPUTS = range(0, 96, 3)
 """The inputs whose answers are compared. They are among the first, which even the slowest run sends."""
 MAX_DISTANCE = 1e-4
 """Rounding moves a unit vector by about 1e-6 in a batch, and another input's is about 1 away."""
 
 HAPROXY = "haproxy"
+HAPROXY_TWO = "haproxy-2"
 SLOTS = "trimtab-slots"
 COMBINE = "trimtab-combine"
-RIVALS = (NGINX, HAPROXY)
+RIVALS = (NGINX, HAPROXY, HAPROXY_TWO)
 
 
-def _start_haproxy(site: Site) -> str:
+def _start_haproxy(site: Site, maxconn: int) -> str:
     addresses = [url.removeprefix("http://") for url in site.servers]
-    return site.stack.enter_context(run_haproxy(addresses, site.folder, maxconn=1))
+    return site.stack.enter_context(run_haproxy(addresses, site.folder, maxconn))
 
 
 COMBINING_ROUTERS: dict[str, Callable[[Site], str]] = {
     NGINX: partial(start_nginx, keeps_connections=True),
-    HAPROXY: _start_haproxy,
+    HAPROXY: partial(_start_haproxy, maxconn=1),
+    HAPROXY_TWO: partial(_start_haproxy, maxconn=2),
     SLOTS: lambda site: start_trimtab(site, "--slots=1"),
     COMBINE: lambda site: start_trimtab(site, "--slots=1", "--combine"),
 }
@@ -128,7 +130,9 @@ class _Seed:
 
     async def _find_slo_rate(self, load: Load, throughput_rps: float, phases: Phases) -> float:
         run_trial = partial(load.measure_p95_seconds, seconds=phases.seconds, seed=self._seed)
-        return await find_slo_rate(run_trial, FIRST_TRIAL_SHARE * throughput_rps, self._workload.slo_seconds)
+        slo_seconds = self._workload.slo_seconds
+        ceiling_rps = throughput_rps * (1 + slo_seconds / phases.seconds)  # its backlog reaches the SLO as a trial ends
+        return await find_slo_rate(run_trial, FIRST_TRIAL_SHARE * ceiling_rps, slo_seconds)
 
     def _read_server_cpu_seconds(self) -> float:
         return sum(map(read_cpu_seconds, self._servers.values()))

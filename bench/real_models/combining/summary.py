@@ -14,7 +14,7 @@ THROUGHPUT = "throughput_rps"
 SLO_RATE = "slo_rps"
 MIN_GAINS = {(QUERIES, THROUGHPUT): 1.8, (ROWS, THROUGHPUT): 6.0}
 GOAL_GAINS = {(QUERIES, THROUGHPUT): 2.5, (QUERIES, SLO_RATE): 2.5, (ROWS, THROUGHPUT): 15.0}
-"""Both are multiples of the better rival's figure."""
+"""Both are multiples of the best rival's figure."""
 GOAL_SLOTS_TO_HAPROXY = 0.9
 """Without combining, the rate within the SLO shows how long a slot idles between two requests."""
 MAX_NOISE_ALLOWANCE = 0.1
@@ -91,7 +91,7 @@ def _check_ratios(report: Report, workload: str, runs: Sequence[CombiningRun]) -
         gain = _median(_list_ratios(runs, COMBINE, measure, RIVALS))
         for limits, record in ((MIN_GAINS, report.check_timing), (GOAL_GAINS, report.goal)):
             if gain is not None and (limit := limits.get((workload, measure))):
-                record(f"{workload}, {measure} relative to the better rival", gain, f">= {limit:g}", gain >= limit)
+                record(f"{workload}, {measure} relative to the best rival", gain, f">= {limit:g}", gain >= limit)
         if workload in (MIXED, PASSAGES) and (ratios := _list_ratios(runs, COMBINE, measure, [SLOTS])):
             limit = 1 - _estimate_noise(ratios)
             name = f"{workload}, {measure} relative to {SLOTS}"

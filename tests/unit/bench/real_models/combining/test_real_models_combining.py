@@ -8,7 +8,7 @@ from math import inf
 import pytest
 
 from bench.real_models.combining.load import find_slo_rate
-from bench.real_models.combining.runs import COMBINE, HAPROXY, SLOTS, CombiningRun
+from bench.real_models.combining.runs import COMBINE, HAPROXY, HAPROXY_TWO, SLOTS, CombiningRun
 from bench.real_models.combining.summary import summarize_combining
 from bench.real_models.combining.workloads import COMBINING_WORKLOADS, MIXED, QUERIES, ROWS
 from bench.real_models.routers import NGINX
@@ -54,7 +54,7 @@ def test_an_answer_must_hold_exactly_its_own_output(predictions, distance):
     ("workload", "changes", "exit_code"),
     [
         pytest.param(QUERIES, {"throughput_rps": 180.0}, 0, id="enough gain"),
-        pytest.param(QUERIES, {"throughput_rps": 179.0}, 1, id="gain only over the worse rival"),
+        pytest.param(QUERIES, {"throughput_rps": 179.0}, 1, id="gain only over the worse rivals"),
         pytest.param(ROWS, {"throughput_rps": 599.0}, 1, id="too little gain for rows"),
         pytest.param(MIXED, {"throughput_rps": 50.0}, 0, id="no harm"),
         pytest.param(MIXED, {"throughput_rps": 49.0}, 1, id="a steady loss"),
@@ -64,7 +64,8 @@ def test_an_answer_must_hold_exactly_its_own_output(predictions, distance):
 )
 def test_only_a_broken_limit_fails(workload, changes, exit_code, monkeypatch):
     monkeypatch.setattr("os.getloadavg", lambda: (0.0, 0.0, 0.0))
-    routers = {NGINX: {}, HAPROXY: {"throughput_rps": 80.0}, SLOTS: {"throughput_rps": 50.0}, COMBINE: changes}
+    rivals = {NGINX: {"throughput_rps": 90.0}, HAPROXY: {"throughput_rps": 80.0}, HAPROXY_TWO: {}}
+    routers = rivals | {SLOTS: {"throughput_rps": 50.0}, COMBINE: changes}
     runs = [
         replace(RUN, workload=workload, router=router, seed=seed, **figures)
         for router, figures in routers.items()
