@@ -80,6 +80,7 @@ class GatewayReport:
 
     Attributes:
         transfers: the requests that are only being uploaded or downloaded. They are use, but no demand.
+        riders: the requests that share a running request's call now.
         servers: by endpoint, without the unused ones.
         gap: why the gateway has not counted all recent requests; empty if it has.
     """
@@ -94,6 +95,7 @@ class GatewayReport:
     servers: dict[str, ServerReport] = field(default_factory=dict)
     gap: str = field(default="", metadata={"pattern": r"^[ -~]{0,200}$"})
     transfers: int = field(default=0, metadata=_COUNT)
+    riders: int = field(default=0, metadata=_COUNT)
 
     def to_json(self) -> str:
         """Serialize the report, without the fields that are zero or empty."""

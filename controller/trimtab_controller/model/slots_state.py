@@ -45,6 +45,11 @@ class TrafficCounts:
         """The finished requests as the servers count them."""
         return max(self.finished - self.riders, 0)
 
+    @property
+    def batch_size(self) -> float:
+        """The mean number of requests in a call."""
+        return self.finished / max(self.calls, 1) if self.riders else 1.0
+
     def plus(self, other: TrafficCounts) -> TrafficCounts:
         """Return the sum of both counts."""
         return TrafficCounts(*map(add, _values(self), _values(other)))

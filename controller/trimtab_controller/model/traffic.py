@@ -100,6 +100,7 @@ class Traffic:
         missing: why some traffic may not be counted; empty if all is. The figures are then lower bounds, which may add
             replicas but must not remove any.
         transfers: the requests that are only being uploaded or downloaded. They keep a service awake, but are no work.
+        riders: the requests that share a running request's call now. They are neither `waiting` nor `running`.
         rider_rps: the recent rate of the requests that shared another request's call.
     """
 
@@ -114,6 +115,7 @@ class Traffic:
     endpoints: Mapping[str, EndpointTraffic] = field(default_factory=dict)
     missing: str = ""
     transfers: int = 0
+    riders: int = 0
     rider_rps: float = 0.0
 
     @property
@@ -124,7 +126,7 @@ class Traffic:
     @property
     def open_requests(self) -> int:
         """The work that has arrived and not ended."""
-        return self.waiting + self.running
+        return self.waiting + self.running + self.riders
 
     @property
     def open_tasks(self) -> int:

@@ -70,6 +70,7 @@ def parse_traffic(
         endpoints=endpoints,
         missing="; ".join(sorted(gaps)),
         transfers=sum(report.transfers for report in reports),
+        riders=sum(report.riders for report in reports),
         rider_rps=sum(activity.riders for activity in rates.values()),
     )
     return traffic, dict(rates)

@@ -19,7 +19,7 @@ MIN_CALLS = 10
 """Fewer calls cannot show how uncertain their line is."""
 SLOPE_DEVIATIONS = 2.0
 """The standard errors that are added to the time per member. Fewer take noise for a gain, and remove replicas."""
-REACHABLE_SHARE = 0.5
+REACHABLE_SHARE = 0.75
 """The mean batch may grow to this part of the largest recent one, which reflects every limit on its size. The rest
 absorbs bursts. More saves replicas where calls are mostly overhead, and leaves less room for a rise.
 """

@@ -272,6 +272,7 @@ class TrafficMeter:
 
         report = GatewayReport(1, len(self._waiting), servers=dict(servers), longest_seconds=self._take_longest(now))
         report.transfers = self._uploads + len(self.downloads)
+        report.riders = len(self._members)
         report.slots, report.slots_source = _typical_slots(self._pool)
         started = (request for request, _ in (*self._running.values(), *self._members.values()))
         for request in (*self._waiting.values(), *started):

@@ -11,12 +11,14 @@ from trimtab_common.deadline import BackgroundCall, Deadline
 from trimtab_common.errors import TimedOut, Unreachable
 from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
-from trimtab_controller.model.sample import Absent
-from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
+from trimtab_common.traffic_report import Activity
+from trimtab_controller.model.sample import Absent, Fresh
+from trimtab_controller.model.snapshot import Instance, Known, NotAsked, Unknown
 from trimtab_controller.observe.metrics_reader import MetricsReader, MetricsResult
 from trimtab_controller.observe.observer import Observer
 from trimtab_controller.observe.prometheus.promql import signal_queries_for
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
+from trimtab_controller.observe.redis import RedisView
 
 AT = 1_790_000_000.0
 NOWHERE = Settings(prometheus_url="http://127.0.0.1:1")
@@ -111,6 +113,16 @@ def test_a_memory_query_in_bytes_is_a_problem_but_no_gap_in_the_data(policy, clo
     service = snapshot.services[made.key]
     assert service.metrics_problem is None
     assert Signal.MEMORY not in service.instances[0].signals
+
+
+def test_a_servers_own_rate_gains_the_requests_that_shared_a_call(policy, clock, monkeypatch):
+    made = policy()
+    server = Instance("a", "http://a:8000", {Signal.RATE: Fresh(10.0, 0.0)})
+    stored = RedisView(Known(None), activity={server.endpoint: Activity(riders=30.0)})
+    monkeypatch.setattr("trimtab_controller.observe.observer.build_instances", lambda *_, **__: (server,))
+    monkeypatch.setattr("trimtab_controller.observe.observer.read_redis", lambda *_, **__: ({made.key: stored}, []))
+    service = observer(clock, FakeKube()).observe([made], AT, Deadline.after(5, clock)).services[made.key]
+    assert service.instances[0].fresh_value(Signal.RATE) == 40.0
 
 
 def test_prometheus_down_keeps_the_pods(policy, clock):

@@ -37,7 +37,7 @@ def compare(seed: int) -> Outcome:
 
 def main(argv: list[str]) -> int:
     """Play the scenes of a range of seeds. Return 1 if a check fails."""
-    options = make_parser("scaling-combine", __doc__, range(6000, 6042)).parse_args(argv)
+    options = make_parser("scaling-combine", __doc__, range(7000, 7042)).parse_args(argv)
     report = Report(f"combined requests, with {CONTROLLER_PATH}")
     outcomes = []
     for each in run_all(compare, select_seeds(options), options):

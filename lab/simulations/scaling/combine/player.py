@@ -52,7 +52,7 @@ class CombiningFleet(Fleet):
         self._limit = limit
         self._noise = Random(f"{scene.scene.seed}:calls")
         self._call_times = CallTimes()
-        self.riders = 0
+        self.riders = self.open_riders = 0
         self.shareable_seconds = self.response_seconds = 0.0
 
     def _dispatch(self) -> None:
@@ -63,6 +63,7 @@ class CombiningFleet(Fleet):
             seconds *= self._noise.lognormvariate(0.0, TIME_SIGMA)
             pod.in_flight = 1
             self.running += 1
+            self.open_riders += len(members) - 1
             self._schedule(self.at + seconds, partial(self._answer, pod, members, seconds, had_queue=had_queue))
 
     def _take_batch(self) -> list[Input]:
@@ -80,6 +81,7 @@ class CombiningFleet(Fleet):
     def _answer(self, pod: Pod, members: list[Input], seconds: float, *, had_queue: bool) -> None:
         pod.in_flight = 0
         self.running -= 1
+        self.open_riders -= len(members) - 1
         if pod in self.stopping:
             self.stopping.remove(pod)
         self.completed += len(members)
@@ -107,7 +109,7 @@ class CombiningTrimtab(TrimtabBehindGateway):
             shareable_seconds=fleet.shareable_seconds,
             response_seconds=fleet.response_seconds,
         )
-        return replace(service, traffic=Known(replace(traffic, totals=totals)))
+        return replace(service, traffic=Known(replace(traffic, totals=totals, riders=fleet.open_riders)))
 
 
 def play(scene: CombineScene, *, combines: bool) -> CombiningFleet:

@@ -69,7 +69,7 @@ def test_riders_wait_again_only_after_a_failure_which_no_client_sees(gateway):
     gateway.arrive("abc")
     gateway.start("a", "bc")
     report, _ = gateway.report()
-    assert (report.waiting, [server.requests for server in report.servers.values()]) == (0, [1])
+    assert (report.waiting, report.riders, [server.requests for server in report.servers.values()]) == (0, 2, [1])
     gateway.answer("a", "bc", status=400)
     report, counts = gateway.report()
     assert (report.waiting, counts) == (3, {"busy_seconds": 2})

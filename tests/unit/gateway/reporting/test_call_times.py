@@ -10,7 +10,7 @@ from trimtab_gateway.request.headers import Request
 QUERY = Request({":path": "/v1/embeddings"}, has_body=True, body_bytes=80)
 PASSAGE = Request({":path": "/v1/embeddings"}, has_body=True, body_bytes=800)
 SIZES = (16, 2, 2, 2, 2, 2, 2, 4)
-"""The mean is a quarter of the largest, so half of the calls can be saved."""
+"""The mean is a quarter of the largest, so two thirds of the calls can be saved."""
 
 
 def shareable_seconds(calls, count=400):
@@ -26,17 +26,17 @@ def batches(seconds, sizes=SIZES):
 @pytest.mark.parametrize(
     ("calls", "expected"),
     [
-        pytest.param(batches(lambda n: 0.8 + 0.2 * n), 0.4, id="half of the overhead"),
+        pytest.param(batches(lambda n: 0.8 + 0.2 * n), 0.53, id="two thirds of the overhead"),
         pytest.param(batches(lambda n: n), 0.0, id="no gain from lists"),
         pytest.param(batches(lambda n: n**1.5), 0.0, id="a loss from lists"),
-        pytest.param(batches(lambda n: 2.0 - 0.1 * n), 0.8, id="never more than the time of a call"),
+        pytest.param(batches(lambda n: 2.0 - 0.1 * n), 1.07, id="never more than the time of a call"),
         pytest.param(batches(lambda _: 1.0, (4,)), 0.0, id="all of one size"),
         pytest.param(batches(lambda _: 1.0, (4, 3)), 0.0, id="near the limit on their size"),
         pytest.param(
             [*[(PASSAGE, 1, 20.0, True)] * 8, *batches(lambda n: n)], 0.0, id="slow lone passages show no gain"
         ),
-        pytest.param([(QUERY, 8, 1.0, True), *[(QUERY, 1, 1.0, False)] * 7], 0.53, id="alone for lack of a queue"),
-        pytest.param([(QUERY, 8, 1.0, True), *[(QUERY, 1, 1.0, True)] * 7], 0.07, id="alone despite a queue"),
+        pytest.param([(QUERY, 8, 1.0, True), *[(QUERY, 1, 1.0, False)] * 7], 0.69, id="alone for lack of a queue"),
+        pytest.param([(QUERY, 8, 1.0, True), *[(QUERY, 1, 1.0, True)] * 7], 0.09, id="alone despite a queue"),
     ],
 )
 def test_only_overhead_that_the_traffic_can_share_is_shareable(calls, expected):

@@ -13,9 +13,9 @@ from trimtab_controller.decide.replicas.measure.slot_speed import ENOUGH_FINISHE
 from trimtab_controller.decide.replicas.measure.traffic_history import span_of
 from trimtab_controller.model.slots_state import SlotsState, TrafficCounts
 
-MEAN_SLO_SHARE = 0.5
+MEAN_SLO_SHARE = 0.6
 """Batches may grow until the mean response takes this part of the target. More saves replicas, and misses more."""
-MAX_GROWTH = 4.0
+MAX_GROWTH = 8.0
 """The most by which one scale-down multiplies the batch size. More converges sooner, and trusts the estimate more."""
 LATE_BUDGET_SHARE = 0.5
 """Batches do not grow while late requests use this part of the error budget, as a mean hides a slow minority."""
@@ -42,10 +42,9 @@ def batches_of(slo: Slo, span: TrafficCounts) -> Batches:
     """Return a span's batches. A response time grows at most in proportion to their size."""
     if not (span.riders and span.response_seconds and span.busy_seconds):
         return Batches()
-    size = span.finished / max(span.calls, 1)
     completed = span.finished - span.failed
     if span.late + span.refused > LATE_BUDGET_SHARE * (1.0 - slo.quantile) * completed:
-        return Batches(size)
+        return Batches(span.batch_size)
     growth = min(max(MEAN_SLO_SHARE * slo.latency * completed / span.response_seconds, 1.0), MAX_GROWTH)
     shareable = min(span.shareable_seconds / span.busy_seconds, 1.0)
-    return Batches(size, 1.0 - shareable * (1.0 - 1.0 / growth))
+    return Batches(span.batch_size, 1.0 - shareable * (1.0 - 1.0 / growth))

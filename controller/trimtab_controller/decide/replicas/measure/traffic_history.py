@@ -86,9 +86,9 @@ def extend_spans(spans: Sequence[TrafficCounts], latest: TrafficCounts) -> tuple
 
 
 def span_of(spans: Sequence[TrafficCounts], *, seconds: float = 0.0, finished: int = 0) -> TrafficCounts:
-    """Return the shortest span with this much time and this many finished requests, or else the longest."""
+    """Return the shortest span with this much time and this many finished calls, or else the longest."""
     longest = spans[-1] if spans else TrafficCounts()
-    return next((span for span in spans if span.seconds >= seconds and span.finished >= finished), longest)
+    return next((span for span in spans if span.seconds >= seconds and span.calls >= finished), longest)
 
 
 def steady_arrivals(spans: Sequence[TrafficCounts]) -> tuple[float, float]:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from math import ceil, sqrt
 from typing import NamedTuple
 
-from trimtab_controller.decide.replicas.measure.batches import batches_of, recent_batches
+from trimtab_controller.decide.replicas.measure.batches import MEAN_SLO_SHARE, batches_of, recent_batches
 from trimtab_controller.decide.replicas.measure.gateway_traffic import missing_traffic
 from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.measure.open_work import OpenWork, count_open_work
@@ -109,7 +109,11 @@ def _slack(view: ServiceView, seconds: float, batch_size: float) -> float:
     """Return the wait to plan for, in request durations. A member of a batch takes as long as all of it."""
     slo = view.policy.spec.slo
     is_binding = slo.sets_latency_target and seconds < slo.latency
-    return max(slo.latency / seconds - SLOW_REQUEST_FACTOR * batch_size, MIN_SLACK if is_binding else DEFAULT_SLACK)
+    # A backlog forms longer batches than the target allows, but they end with it.
+    batch_durations = min(SLOW_REQUEST_FACTOR * batch_size, MEAN_SLO_SHARE * slo.latency / seconds)
+    return max(
+        slo.latency / seconds - max(batch_durations, SLOW_REQUEST_FACTOR), MIN_SLACK if is_binding else DEFAULT_SLACK
+    )
 
 
 def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up_seconds: float) -> Sizing:

@@ -11,6 +11,7 @@ from trimtab_common.signals import Signal
 from trimtab_common.traffic_report import Activity
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.measure.batches import batches_of
+from trimtab_controller.decide.replicas.measure.traffic_history import span_of
 from trimtab_controller.model.plan import SlotCalculation
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.slots_state import TrafficCounts
@@ -31,7 +32,7 @@ def combining(*, combine=True, latency="1s", **scaling):
     return policy(**sections, scaling=SCALING | scaling)
 
 
-def steady_plan(counts=SECOND, *, server_rps=10.0, waiting=0, ticks=8, **rules):
+def steady_plan(counts=SECOND, *, server_rps=10.0, waiting=0, ticks=8, new_riders=0, busy_factor=1.0, **rules):
     """Return the plan after these counts in every second. Each server reports `server_rps` calls."""
     servers = [instance(f"s{n}", rate=server_rps, cpu=1.0) for n in range(REPLICAS)]
     servers = with_riders(servers, {each.endpoint: Activity(riders=counts.riders / REPLICAS) for each in servers})
@@ -41,8 +42,10 @@ def steady_plan(counts=SECOND, *, server_rps=10.0, waiting=0, ticks=8, **rules):
     for at in range(0, 60 * ticks, 60):
         sums = {name: at * getattr(counts, name) for name in ("riders", "shareable_seconds", "response_seconds")}
         busy = at * counts.busy_seconds
-        totals = TrafficTotals(0.0, at * counts.arrived, at * counts.finished, 0, 0, busy, busy, **sums)
-        traffic = Traffic(totals, waiting, REPLICAS, endpoints=endpoints, rider_rps=counts.riders)
+        arrivals = at * (counts.arrived + new_riders)
+        totals = TrafficTotals(0.0, arrivals, at * counts.finished, 0, 0, busy, busy / busy_factor, **sums)
+        riders = at * new_riders
+        traffic = Traffic(totals, waiting, REPLICAS, endpoints=endpoints, riders=riders, rider_rps=counts.riders)
         autoscaler = hpa(REPLICAS, 40, targets=(ResourceTarget("cpu", 1000),), current_replicas=REPLICAS)
         seen = snapshot(servers, 1000.0 + at, traffic=Known(traffic), hpa=autoscaler, scale=scale(REPLICAS))
         plan, state = decide(rules, seen, state)
@@ -52,9 +55,9 @@ def steady_plan(counts=SECOND, *, server_rps=10.0, waiting=0, ticks=8, **rules):
 @pytest.mark.parametrize(
     ("changes", "time_share"),
     [
-        pytest.param({}, 0.55, id="four times the size"),
-        pytest.param({"response_seconds": 4.0}, 0.55, id="no more in one step"),
-        pytest.param({"response_seconds": 100.0}, 0.7, id="the target allows twice the size"),
+        pytest.param({"response_seconds": 60.0}, 0.55, id="the target allows four times the size"),
+        pytest.param({"response_seconds": 4.0}, 0.475, id="no more in one step"),
+        pytest.param({"response_seconds": 120.0}, 0.7, id="twice the size"),
         pytest.param({"response_seconds": 300.0}, 1.0, id="the target allows no growth"),
         pytest.param({"late": 11}, 1.0, id="late requests use half of the budget"),
         pytest.param({"refused": 11}, 1.0, id="refusals too"),
@@ -75,8 +78,19 @@ def test_a_fleet_that_is_always_busy_shrinks_if_larger_batches_save_time():
 def test_the_time_of_a_whole_batch_leaves_less_time_to_wait():
     no_gain = replace(SECOND, shareable_seconds=0.0)
     smaller_batches = replace(no_gain, riders=1)
-    with_batches = steady_plan(no_gain, latency="150ms").demand.replicas
-    assert with_batches > steady_plan(smaller_batches, latency="150ms").demand.replicas
+    with_batches = steady_plan(no_gain, latency="250ms").demand.replicas
+    assert with_batches > steady_plan(smaller_batches, latency="250ms").demand.replicas
+    assert with_batches == steady_plan(replace(no_gain, riders=390), latency="250ms").demand.replicas
+
+
+def test_members_of_running_batches_have_arrived_but_show_no_duration_yet():
+    demand = steady_plan(replace(SECOND, shareable_seconds=0.0), new_riders=100, busy_factor=1.25).demand
+    assert (demand.arriving, demand.request_seconds) == pytest.approx((500.0, 0.02))
+
+
+def test_a_duration_covers_enough_calls_however_large_they_are():
+    spans = [SECOND, SECOND.plus(SECOND)]
+    assert span_of(spans, finished=150) is spans[1]
 
 
 @pytest.mark.parametrize(("server_rps", "is_bypassed"), [(10.0, False), (35.0, True)], ids=["none", "a bypass"])
