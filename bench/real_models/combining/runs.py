@@ -29,7 +29,7 @@ WARM_UP_CLIENTS = 4
 WARM_UP_SECONDS = 0.3
 PHASE_SECONDS = 5.0
 FIRST_TRIAL_SHARE = 0.9
-"""The search for the rate within the SLO starts at this share of the rate that would just miss it without randomness."""
+"""The search for the rate within the SLO starts at this share of the rate at which steady arrivals miss it."""
 CHECKED_INPUTS = range(0, 96, 3)
 """The inputs whose answers are compared. They are among the first, which even the slowest run sends."""
 MAX_DISTANCE = 1e-4
