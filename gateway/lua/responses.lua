@@ -7,6 +7,7 @@ local LONGEST_ID_BYTES = 205
 local LONGEST_EVENT_BYTES = 16384
 local MAX_SCANNED_BYTES = 65536
 local MAX_FALLBACK_BODY_BYTES = 4194304 -- bounds what is buffered to find the model
+local SMALL_RESPONSE_BYTES = 65536 -- a larger one would keep its client waiting for the headers
 local REPORT_OPTIONS = { timeout_ms = 1000, asynchronous = true, trace_sampled = false }
 local EARLY_EVENT_TYPES = {
   ['response.created'] = true, ['response.queued'] = true, ['response.in_progress'] = true, ping = true,
@@ -175,6 +176,15 @@ local function activity_reporter(response, interval_ms)
   end
 end
 
+-- Hold the headers until a small body is complete, and tell the picker, which can then refill the slot at once.
+local function await_small_body(response)
+  local length = tonumber(response:headers():get('content-length') or '')
+  if not length or length > SMALL_RESPONSE_BYTES or response:headers():get(':status') ~= '200' then return false end
+  response:body()
+  response:streamInfo():dynamicMetadata():set('envoy.lb', 'trimtab-is-complete', 'yes')
+  return true
+end
+
 -- Without an answer from the picker, keep the request to the servers of its service or model.
 function envoy_on_request(request)
   local headers = request:headers()
@@ -200,6 +210,7 @@ function envoy_on_response(response)
   return_pool(response:headers(), response:streamInfo())
   local picked = response:streamInfo():dynamicMetadata():get('trimtab')
   local scan = body_scanner(response, picked)
+  if picked and picked.is_awaited and not scan and await_small_body(response) then return end
   local report_activity = picked and picked.activity_ms and activity_reporter(response, tonumber(picked.activity_ms))
   if not (scan or report_activity) then return end
   for chunk in response:bodyChunks() do

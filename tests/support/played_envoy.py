@@ -1,13 +1,14 @@
 """The picker's handler, with the test in the roles of the bundled Envoy and the servers. No time passes by itself."""
 
 import json
+from base64 import b64encode
 
 from support.ext_proc import ProxyPeer, header_list
 from support.gateway_pools import Pools, number_of
 
 from trimtab_gateway.envoy import upload_size
 from trimtab_gateway.envoy.protos import ProcessingRequest, UploadSize
-from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, REPORTS_ACTIVITY, SERVED, UPLOAD_NAMESPACE
+from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, IS_COMPLETE, REPORTS_ACTIVITY, SERVED, UPLOAD_NAMESPACE
 from trimtab_gateway.envoy.replies import DESTINATION, FACTS
 from trimtab_gateway.stages import ext_proc
 
@@ -80,6 +81,11 @@ class Exchange:
         upload_id = fields.pop("upload-id", "")
         head = {**header_list(fields), "end_of_stream": is_complete}
         message = ProcessingRequest(request_headers=head, protocol_config={})
+        if envoy.pools.shared.sees_whole_requests:
+            metadata = message.metadata_context.filter_metadata.add(key=UPLOAD_NAMESPACE).value.fields
+            lines = "\n".join(f"{name}:{value}" for name, value in fields.items()).encode()
+            for key, value in (("headers", lines), ("body", data)):
+                metadata.add(key=key).value.string_value = b64encode(value).decode()
         if upload_id:
             metadata = message.metadata_context.filter_metadata.add(key=UPLOAD_NAMESPACE).value.fields
             metadata.add(key="id").value.string_value = upload_id
@@ -120,6 +126,12 @@ class Exchange:
         return next((json.loads(body)["error"]["code"] for body in bodies), None)
 
     @property
+    def answers(self):
+        """The documents with which the gateway has answered."""
+        replies = (each for each in self._replies() if each.HasField("immediate_response"))
+        return [json.loads(each.immediate_response.body) for each in replies]
+
+    @property
     def cookie(self):
         options = (o for each in self._replies() for o in each.response_headers.response.header_mutation.set_headers)
         return next(
@@ -136,6 +148,7 @@ class Exchange:
         served_by=None,
         first_attempt="",
         reports_activity=False,
+        is_complete=False,
     ):
         data, described = as_json(body)
         fields = {":status": str(status), **described, **(headers or {})}
@@ -145,6 +158,7 @@ class Exchange:
         metadata = message.metadata_context.filter_metadata.add(key="envoy.lb").value.fields
         metadata.add(key=FIRST_ATTEMPT).value.string_value = first_attempt
         metadata.add(key=REPORTS_ACTIVITY).value.string_value = "yes" if reports_activity else ""
+        metadata.add(key=IS_COMPLETE).value.string_value = "yes" if is_complete else ""
         served = metadata.add(key=SERVED)
         served.value.string_value = f"127.0.0.{served_by or self.server}:8000"
         self._envoy.send(message, self._stream)

@@ -54,7 +54,7 @@ class Passage:
         self._request = request
         self._body = body
         self._decision: Promise[str | Answer] = Promise()  # ends the current wait
-        self.has_succeeded = self._has_left = False
+        self.has_succeeded = self.has_left = False
         self.busy_seconds = 0.0
         self.batch: asyncio.Task[None] | None = None
 
@@ -66,13 +66,13 @@ class Passage:
         if self.batch is not None:  # the client has left, and the batch goes on for the others
             leave = partial(self._queue.leave, self.waiter, succeeded=False)
             self.batch.add_done_callback(lambda _: release_later(self.busy_seconds, leave))
-        elif not self._has_left:
+        elif not self.has_left:
             release_later(self.busy_seconds, partial(self._queue.leave, self.waiter, succeeded=self.has_succeeded))
         del self.waiter  # it refers back to this object, which would otherwise wait for the garbage collector
 
     def leave_early(self) -> None:
         """Give up the permit before the block ends."""
-        self._has_left = True
+        self.has_left = True
         self._queue.leave(self.waiter, succeeded=self.has_succeeded)
 
     @property

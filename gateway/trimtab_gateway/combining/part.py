@@ -136,7 +136,9 @@ def _find(document: Any, keys: Sequence[str]) -> Any:
 def _has_sentence(row: Any) -> bool:
     """Return whether a row has a column of text, which a model may pad, and not only labels."""
     cells = row.values() if isinstance(row, dict) else row if isinstance(row, list) else ()
-    return any(isinstance(cell, str) and len(cell) > TEXT_LIMITS.padding_bytes for cell in cells)
+    return str in map(type, cells) and any(
+        type(cell) is str and len(cell) > TEXT_LIMITS.padding_bytes for cell in cells
+    )
 
 
 def _shape_of(value: Any) -> Hashable:

@@ -37,6 +37,8 @@ FIRST_ATTEMPT = "trimtab-first-attempt"
 """Metadata in which `attempts.lua` says why Envoy has retried: `refused` or `failed`."""
 REPORTS_ACTIVITY = "trimtab-reports-activity"
 """Metadata in which `responses.lua` confirms that it will report the activity of a response's body."""
+IS_COMPLETE = "trimtab-is-complete"
+"""Metadata in which `responses.lua` says that the server has sent the whole body after these headers."""
 UPLOAD_NAMESPACE = "trimtab.upload"
 """Metadata in which the bundled Envoy notes a request's arrival, client and cookies, and its body or that body's id."""
 _BODIES: Final = ("request_body", "response_body")
@@ -185,6 +187,11 @@ class Proxy:
         """Return whether the picker will learn that the body after these response headers keeps arriving."""
         is_reported = bool(metadata_string(message.metadata_context, "envoy.lb", REPORTS_ACTIVITY))
         return is_reported or (self.modes.are_announced and self.modes.response in (STREAMED, FULL_DUPLEX_STREAMED))
+
+    @staticmethod
+    def has_whole_response(message: ProcessingRequest) -> bool:
+        """Return whether the proxy has the whole body after these response headers."""
+        return bool(metadata_string(message.metadata_context, "envoy.lb", IS_COMPLETE))
 
     # Replying
 

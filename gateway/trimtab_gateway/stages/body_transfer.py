@@ -130,6 +130,8 @@ class BodyTransfer:
         self, fallback: replies.Route, scanner: ModelScanner, *, may_be_skipped: bool
     ) -> bytes | None:
         """Do the same if `has_spare_memory`. The copy has a budget of its own, so that it displaces no upload."""
+        if self._proxy.whole_request is not None:
+            return self._proxy.whole_request[1]
         budget = self._picker.body_budget
         size_bytes = self._size_bytes
         budget.optional_bytes += size_bytes
