@@ -114,7 +114,7 @@ class Passage:
         return await self._wait_for_permit()
 
     async def readmit(self) -> str:
-        """Wait for another slot, because the connection of the request's batch has failed. Otherwise like `admit`."""
+        """Wait for another slot, because the server of the request's batch is gone. Otherwise like `admit`."""
         self._decision = Promise()
         release_later(self.busy_seconds, self._queue.requeue(self.waiter))
         self.busy_seconds = 0.0

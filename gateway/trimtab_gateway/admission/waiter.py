@@ -178,7 +178,7 @@ class Waiter:
         has_slo: whether the user has stated an SLO that applies to it.
         is_prediction: whether it is inference other than an LLM's generation.
         is_decided: whether it has been admitted or refused, or has left.
-        is_requeued: whether it was admitted before, and the connection of its batch has failed.
+        is_requeued: whether it was admitted before, and the server of its batch is gone.
         had_cold_start: whether it has waited for a cold start, and so keeps that longer deadline.
         slack_seconds: how long it can wait and still meet the SLO.
         slot_rank: a time that orders the claims for slots at all gateways.

@@ -57,7 +57,7 @@ async def admit_or_combine(
         passage.batch = run.start()
         await run.ended
         passage.batch = None
-        if passage.busy_seconds:  # its server is gone, and Envoy would retry it on another without a slot
+        if passage.busy_seconds:  # its server is gone, so it would go to another without a slot
             engine_name = await passage.readmit()
     proxy.call.must_drain = must_drain
     if waiter.share is None:
@@ -208,8 +208,10 @@ class _BatchRun:
         now = self._shared.clock.monotonic()
         if isinstance(error, client.NoAnswer):
             service.pool.health.suspect(assignment.engine.server)
-            if not str(error).startswith(client.TIMED_OUT):  # the leader stays on a slow server, to show if it hangs
-                self._passage.busy_seconds = PROBE_GRACE_SECONDS
+        # The leader stays on a server that is only slow, to show whether it hangs.
+        is_disconnected = isinstance(error, client.NoAnswer) and not str(error).startswith(client.TIMED_OUT)
+        if is_disconnected or assignment.engine not in service.pool.health.serving_engines():
+            self._passage.busy_seconds = PROBE_GRACE_SECONDS
         self._limit.record_failure(self._batch.inputs, len(self._batch.parts), now - assignment.ticket.started, now)
         metrics_of(assignment.engine.server).failed_batches += 1
         service.batches.log.failed(

@@ -66,9 +66,10 @@ def test_every_request_succeeds_on_servers_with_faulty_batches(batch_fault, is_c
     assert (outcome.lost, outcome.violations, outcome.combined > 0) == (0, {}, is_combined)
 
 
-def test_the_leader_of_a_batch_on_a_crashed_server_waits_for_another_slot():
-    scene = replace(COMBINING, requests=60, burst_size=1, load=3.0, restart_at=0.5)
-    outcome = play_gateway(scene)
+@pytest.mark.parametrize("event", ["restart_at", "drain_at"])
+def test_the_leader_of_a_failed_batch_waits_for_another_slot_if_its_server_is_gone(event):
+    workload = {"requests": 60, "burst_size": 1, "load": 3.0, "work_seconds": 4.0}
+    outcome = play_gateway(replace(COMBINING, **workload, **{event: 0.2}))
     assert (outcome.lost, outcome.violations) == (0, {})
 
 
