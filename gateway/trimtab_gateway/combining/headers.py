@@ -19,7 +19,7 @@ _TRACE = (
 )
 _CLIENT_ADDRESS = "forwarded|via|x-forwarded-for|x-original-forwarded-for|(x-)?([a-z]+-)*(real|client|connecting)-ip"
 _CLIENT_SOFTWARE = "user-agent|x-stainless-.*|sec-ch-ua.*"
-_NOT_FORWARDED = re.compile(f"{_TRANSFER}|{_GATEWAY}")
+_NOT_FORWARDED = re.compile(f"{_TRANSFER}|{_GATEWAY}|x-trimtab-checked-key")
 _MAY_DIFFER = re.compile(f"{_TRANSFER}|{_GATEWAY}|{_REQUEST_ID}|{_TRACE}|{_CLIENT_ADDRESS}|{_CLIENT_SOFTWARE}")
 _NOT_RETURNED = re.compile(f"{_TRANSFER}|x-request-id")  # Envoy returns each member's own id
 

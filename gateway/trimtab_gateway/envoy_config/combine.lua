@@ -9,6 +9,13 @@ local function has_inputs(text)
   end
 end
 
+-- The key check has removed the client's key, but a batch must not mix two keys of one tenant.
+local function describe_key(key)
+  local digest = 0
+  for position = 1, #key do digest = (digest * 1000003 + key:byte(position)) % 4294967291 end
+  return string.format('x-trimtab-checked-key:%.0f', digest)
+end
+
 function envoy_on_request(request)
   local headers = request:headers()
   local length = tonumber(headers:get('content-length') or '') or 0
@@ -18,7 +25,8 @@ function envoy_on_request(request)
   local body = request:body()
   local text = body and body:getBytes(0, body:length()) or ''
   if not has_inputs(text) then return end
-  local lines = {}
+  local key = request:streamInfo():filterState():get('trimtab.key')
+  local lines = { key and describe_key(key) }
   for name, value in pairs(request:headers()) do lines[#lines + 1] = name .. ':' .. value end
   local metadata = request:streamInfo():dynamicMetadata()
   metadata:set('trimtab.upload', 'headers', request:base64Escape(table.concat(lines, '\n'))) -- it must be UTF-8

@@ -42,5 +42,6 @@ function envoy_on_request(request)
     if length ~= '0' then request:respond({ [':status'] = '401' }, '') end
   elseif key then
     headers:add(KEY_HEADER, key)
+    request:streamInfo():filterState():set('trimtab.key', 'envoy.string', key) -- for combine.lua; it is never sent
   end
 end

@@ -170,7 +170,7 @@ def test_each_member_of_a_failed_batch_goes_alone(start, model, threads, fault):
     eventually(lambda: metric(gateway, "server_slots_in_use") == 0)
 
 
-def test_a_batch_uses_https_and_the_servers_key_and_keeps_tenants_apart(start, stack, threads, model, tmp_path):
+def test_a_batch_uses_https_and_the_servers_key_and_keeps_keys_apart(start, stack, threads, tmp_path):
     Authority.create(tmp_path, "ca").issue("server", "server", hosts=("localhost",))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
@@ -178,17 +178,21 @@ def test_a_batch_uses_https_and_the_servers_key_and_keeps_tenants_apart(start, s
     secure.socket = context.wrap_socket(secure.socket, server_side=True, do_handshake_on_connect=False)
     stack.enter_context(secure)
     (tmp_path / "server-keys").write_text("* servers-secret\n")
-    (tmp_path / "keys").write_text("version: 2\nann key-of-ann-0123456789 admin\nbob key-of-bob-0123456789 admin\n")
+    (tmp_path / "keys").write_text(
+        "version: 2\nann key-of-ann-0123456789 admin\nbob key-of-bob-0123456789 admin\nbob key-of-cy-0123456789 admin\n"
+    )
     flags = [f"--server-ca-file={tmp_path / 'ca.crt'}", f"--server-keys-file={tmp_path / 'server-keys'}"]
     gateway = start(f"https://localhost:{secure.server_port}/base", *flags, f"--api-keys-file={tmp_path / 'keys'}")
-    keys = {name: {"Authorization": f"Bearer key-of-{name}-0123456789"} for name in ("ann", "bob")}
+    keys = {
+        name: {"Authorization": f"Bearer key-of-{name}-0123456789"} for name in ("ann", "bob", "cy")
+    }  # cy has a key of the tenant bob
     sends = [(gateway, f"{name} {n}", keys[name]) for name in keys for n in range(2)]
 
     assert outputs(run_together(threads, secure, sends, keys["ann"])) == [send[1] for send in sends]
 
     seen = {(call.path, call.headers["Authorization"], *sorted(inputs)) for call, inputs in secure.batches}
     assert seen == {(f"/base{EMBEDDINGS}", "Bearer servers-secret", f"{name} 0", f"{name} 1") for name in keys}
-    assert not model.calls
+    assert not any(call.headers["X-Trimtab-Checked-Key"] for call, _ in secure.batches)
 
 
 def test_two_gateways_share_the_slot_through_redis(start, stack, model, threads, tmp_path):
