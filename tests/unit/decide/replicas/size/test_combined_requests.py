@@ -8,7 +8,7 @@ from support.decide.decide_world import hpa, instance, policy, scale, snapshot
 from lab.simulations.scaling.combine.command import compare
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.signals import Signal
-from trimtab_common.traffic_report import Activity
+from trimtab_common.traffic_report import KEY_TTL_SECONDS, Activity, GatewayReport, ServerReport
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.measure.batches import batches_of
 from trimtab_controller.decide.replicas.measure.traffic_history import span_of
@@ -20,6 +20,7 @@ from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.traffic import EndpointTraffic, Traffic, TrafficTotals
 from trimtab_controller.observe.gateway_signals import with_riders
 from trimtab_controller.observe.prometheus.promql import signal_queries_for
+from trimtab_controller.observe.traffic import parse_traffic
 
 REPLICAS = 10
 SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": 40}
@@ -78,9 +79,9 @@ def test_a_fleet_that_is_always_busy_shrinks_if_larger_batches_save_time():
 def test_the_time_of_a_whole_batch_leaves_less_time_to_wait():
     no_gain = replace(SECOND, shareable_seconds=0.0)
     smaller_batches = replace(no_gain, riders=1)
-    with_batches = steady_plan(no_gain, latency="250ms").demand.replicas
-    assert with_batches > steady_plan(smaller_batches, latency="250ms").demand.replicas
-    assert with_batches == steady_plan(replace(no_gain, riders=390), latency="250ms").demand.replicas
+    with_batches = steady_plan(no_gain, latency="90ms").demand.replicas
+    assert with_batches > steady_plan(smaller_batches, latency="90ms").demand.replicas
+    assert with_batches == steady_plan(replace(no_gain, riders=390), server_rps=1.0, latency="90ms").demand.replicas
 
 
 def test_members_of_running_batches_have_arrived_but_show_no_duration_yet():
@@ -96,6 +97,23 @@ def test_a_duration_covers_enough_calls_however_large_they_are():
 @pytest.mark.parametrize(("server_rps", "is_bypassed"), [(10.0, False), (35.0, True)], ids=["none", "a bypass"])
 def test_a_bypass_is_detected_by_comparing_calls_with_calls(server_rps, is_bypassed):
     assert isinstance(steady_plan(server_rps=server_rps, ticks=4).demand, SlotCalculation) != is_bypassed
+
+
+def test_a_gateway_that_combines_adds_to_one_that_does_not():
+    older = GatewayReport(1, servers={"a": ServerReport(1)})
+    newer = GatewayReport(1, riders=3, servers={"b": ServerReport(1, recent=Activity(riders=30.0))})
+    fields = {f"gateway:{n}": f"9000 {report.to_json()}" for n, report in enumerate((older, newer))}
+    fields |= {"at": "1000", "riders": "7", "shareable_seconds": "1.5", "response_seconds": "2.5"}
+    traffic, _ = parse_traffic(fields, 1000 * KEY_TTL_SECONDS, ())
+    assert traffic.totals == TrafficTotals(riders=7, shareable_seconds=1.5, response_seconds=2.5)
+    assert (traffic.running, traffic.open_requests, traffic.rider_rps, traffic.missing) == (2, 5, 30.0, "")
+
+
+def test_a_server_that_gets_larger_batches_does_not_rank_as_slow():
+    servers = [instance("batches", rate=5.0, latency=0.2), instance("singles", rate=10.0, latency=0.1)]
+    servers = with_riders(servers, {servers[0].endpoint: Activity(riders=15.0)})
+    plan, _ = decide(combining(), snapshot(servers), PolicyState())
+    assert plan.breakdown.capacity["batches"] > plan.breakdown.capacity["singles"]
 
 
 def test_the_rates_and_ratios_of_a_server_count_members():
