@@ -217,6 +217,27 @@ def test_a_replaced_gateway_finishes_its_batch(start, model, threads):
     assert len(model.calls) == 2
 
 
+def test_the_controller_is_told_of_each_member(stack, model, threads, tmp_path):
+    fleet = stack.enter_context(Fleet(tmp_path))
+    fleet.publish("a", [model], settings=GatewaySettings(slots=1, combine=True))
+    url = f"{start_gateway(fleet).url}/services/a{EMBEDDINGS}"
+
+    def totals(*names):
+        keys = fleet.redis.keys("*:traffic")
+        return [float(total or 0) for total in fleet.redis.hmget(keys[0], names)] if keys else []
+
+    def send(text):
+        return threads.submit(requests.post, url, json={"input": text}, timeout=PATIENCE_SECONDS)
+
+    futures = [send("hold")]
+    eventually(lambda: model.calls)
+    futures += map(send, "abc")
+    eventually(lambda: totals("arrivals") == [4])
+    model.gate.set()
+    assert outputs(future.result() for future in futures) == ["hold", *"abc"]
+    eventually(lambda: totals("completions", "riders", "failures") == [4, 2, 0])
+
+
 def test_a_policy_combines_jobs_and_a_crash_of_the_picker_loses_none(stack, model, tmp_path):
     fleet = stack.enter_context(Fleet(tmp_path))
     fleet.publish("a", [model], settings=GatewaySettings(jobs=Admission(), slots=1, combine=True))
