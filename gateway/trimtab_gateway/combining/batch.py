@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Any, NamedTuple, TypeVar
 
 from pydantic_core import from_json, to_json
 
@@ -11,6 +12,11 @@ from trimtab_gateway.combining.headers import Header
 from trimtab_gateway.combining.part import Part
 from trimtab_gateway.profiles.combine_rules import CombineRule
 from trimtab_gateway.scheduling.assignment import Assignment
+
+CANDIDATES_PER_INPUT = 4
+"""How far a batch looks ahead in the queue. Further finds texts with less padding, but takes longer."""
+
+T = TypeVar("T")
 
 
 class Indivisible(Exception):
@@ -40,33 +46,42 @@ class Batch:
         self._key = first.key
         self._max_inputs = max_inputs
         self._limits = first.size_limits(input_limit)
-        self._shortest_bytes = first.shortest_bytes
+        self._total_bytes = first.total_bytes
         self._longest_bytes = first.longest_bytes
 
     @property
     def is_full(self) -> bool:
         """Whether no further input fits."""
-        return not self._fits(self.inputs + 1, self._shortest_bytes, self._longest_bytes)
+        return not self._fits(self.inputs + 1, self._total_bytes + self._longest_bytes, self._longest_bytes)
+
+    def choose(self, waiting: Iterable[tuple[T, Part]], most: int) -> list[T]:
+        """Add up to `most` of the waiting parts, and return their owners. The closest texts in length go first."""
+        first = self.parts[0]
+        same = ((owner, part) for owner, part in (() if self.is_full else waiting) if part.key == self._key)
+        candidates = list(islice(same, CANDIDATES_PER_INPUT * int(self._max_inputs)))
+        if first.is_text:
+            candidates.sort(key=lambda candidate: abs(candidate[1].longest_bytes - first.longest_bytes))
+        return list(islice((owner for owner, part in candidates if self.add(part)), most))
 
     def add(self, part: Part) -> bool:
         """Add a part if it is similar and fits, and return whether it was added."""
         if part.key != self._key:
             return False
         inputs = self.inputs + len(part.inputs)
-        shortest_bytes = min(self._shortest_bytes, part.shortest_bytes)
+        total_bytes = self._total_bytes + part.total_bytes
         longest_bytes = max(self._longest_bytes, part.longest_bytes)
-        if not self._fits(inputs, shortest_bytes, longest_bytes):
+        if not self._fits(inputs, total_bytes, longest_bytes):
             return False
         self.parts.append(part)
         self.inputs = inputs
-        self._shortest_bytes = shortest_bytes
+        self._total_bytes = total_bytes
         self._longest_bytes = longest_bytes
         return True
 
-    def _fits(self, inputs: int, shortest_bytes: int, longest_bytes: int) -> bool:
+    def _fits(self, inputs: int, total_bytes: int, longest_bytes: int) -> bool:
         """Return whether inputs of these sizes are within the limits. Servers pad each to the longest."""
         limits = self._limits
-        is_similar = longest_bytes - shortest_bytes <= limits.padding_bytes
+        is_similar = inputs * longest_bytes - total_bytes <= limits.padding_bytes
         is_small = longest_bytes <= limits.input_bytes and inputs * longest_bytes <= limits.batch_bytes
         return inputs <= self._max_inputs and is_similar and is_small
 
@@ -93,7 +108,6 @@ class Batch:
 
     def _divide(self, document: dict[str, Any], outputs: list[Any], rule: CombineRule) -> Iterator[bytes]:
         """Yield each part's outputs, with a share of the usage that is in proportion to its size."""
-        total_bytes = sum(part.total_bytes for part in self.parts)
         usage = {name: document[name] for name in rule.usage_keys if name in document}
         position = end_bytes = 0
         for part in self.parts:
@@ -104,7 +118,7 @@ class Batch:
                     output[rule.index_key] = index
             start_bytes = end_bytes
             end_bytes += part.total_bytes
-            shares = _share_of(usage, start_bytes, end_bytes, total_bytes)
+            shares = _share_of(usage, start_bytes, end_bytes, self._total_bytes)
             yield to_json({**document, rule.output_key: own, **shares})
 
 

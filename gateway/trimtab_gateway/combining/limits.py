@@ -7,18 +7,20 @@ from math import ceil, inf
 MIN_MEMBERS = 2
 GROWTH = 1.05
 """A success raises the limit by this factor, and a failure halves it. More repeats a server's refusals more often."""
-FIRST_PAUSE_SECONDS = 0.5
-"""The pause after the smallest batch has failed. It is short, since one bad input may be the cause."""
+MIN_PAUSE_SECONDS = 0.5
+"""The first pause after the smallest batch has failed. It is short, since one bad input may be the cause."""
+PAUSE_CALLS = 10.0
+"""A pause also lasts as long as this many of the failed batch, which bounds the share of the time for trials."""
 PAUSE_GROWTH = 4.0
 MAX_PAUSE_SECONDS = 300.0
 """The interval of trials on a server that fails all batches. Each costs its members the time of one call."""
 MIN_TIMEOUT_SECONDS = 10.0
-TIMEOUT_FACTOR = 10.0
-"""A batch may take this many times as long as recent ones. More keeps its members longer on a server that hangs."""
-FIRST_BATCH_SECONDS = 6.0
-"""The time that is assumed before any batch has ended."""
+MAX_TIMEOUT_SECONDS = 3600.0
+"""As Envoy's for any response. It applies until the server has answered a request."""
+TIMEOUT_FACTOR = 5.0
+"""An input may take this many times as long as recent ones. More keeps the members longer on a server that hangs."""
 SECONDS_DECAY = 0.8
-"""How much of a long batch's time is remembered after each further one."""
+"""How much of a slow batch's time is remembered after each further one."""
 
 
 class BatchLimit:
@@ -26,14 +28,17 @@ class BatchLimit:
 
     def __init__(self) -> None:
         self._inputs = inf
-        self._pause_seconds = FIRST_PAUSE_SECONDS
+        self._has_just_failed = False
+        self._pause_seconds = 0.0
         self._paused_until = -inf
-        self._longest_seconds = FIRST_BATCH_SECONDS
+        self._input_seconds = 0.0
 
-    @property
-    def timeout_seconds(self) -> float:
-        """How long the next batch may take before its members go alone."""
-        return max(TIMEOUT_FACTOR * self._longest_seconds, MIN_TIMEOUT_SECONDS)
+    def timeout_seconds(self, inputs: int, call_seconds: float | None) -> float:
+        """Return how long a batch may take before its members go alone, given the server's usual time for a call."""
+        input_seconds = (
+            max(self._input_seconds, (call_seconds or 0.0) / inputs) if self._has_succeeded else call_seconds
+        )
+        return min(max(TIMEOUT_FACTOR * inputs * (input_seconds or inf), MIN_TIMEOUT_SECONDS), MAX_TIMEOUT_SECONDS)
 
     def max_inputs(self, input_limit: int, now: float) -> float:
         """Return the most inputs of the next batch; 0 during a pause."""
@@ -41,19 +46,24 @@ class BatchLimit:
 
     def record_success(self, inputs: int, seconds: float) -> None:
         """Let the limit grow, unless the batch was too small to test it."""
-        self._record_time(seconds)
-        self._pause_seconds = FIRST_PAUSE_SECONDS
+        self._input_seconds = max(seconds / inputs, SECONDS_DECAY * self._input_seconds)
+        self._has_just_failed = False
+        self._pause_seconds = 0.0
         if 2 * inputs >= self._inputs:
             self._inputs *= GROWTH
 
     def record_failure(self, inputs: int, members: int, seconds: float, now: float) -> None:
-        """Halve the limit, or pause if there is no smaller batch."""
-        self._record_time(seconds)
+        """Halve the limit. After two failures in a row, try the smallest batch, and pause if that fails too."""
+        if self._has_succeeded:
+            self._input_seconds = max(seconds / inputs, self._input_seconds)
         smallest_inputs = ceil(MIN_MEMBERS * inputs / members)
-        self._inputs = max(inputs / 2, smallest_inputs)
+        self._inputs = smallest_inputs if self._has_just_failed else max(inputs / 2, smallest_inputs)
+        self._has_just_failed = True
         if members <= MIN_MEMBERS:
+            grown_seconds = min(PAUSE_GROWTH * self._pause_seconds, MAX_PAUSE_SECONDS)
+            self._pause_seconds = max(grown_seconds, PAUSE_CALLS * seconds, MIN_PAUSE_SECONDS)
             self._paused_until = now + self._pause_seconds
-            self._pause_seconds = min(PAUSE_GROWTH * self._pause_seconds, MAX_PAUSE_SECONDS)
 
-    def _record_time(self, seconds: float) -> None:
-        self._longest_seconds = max(seconds, SECONDS_DECAY * self._longest_seconds)
+    @property
+    def _has_succeeded(self) -> bool:
+        return self._input_seconds > 0.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from typing import Any, NamedTuple
 
 from pydantic_core import from_json, to_json
@@ -21,7 +22,7 @@ class SizeLimits(NamedTuple):
     Attributes:
         batch_bytes: of all inputs, once each is padded to the longest.
         input_bytes: of one input. A longer one keeps the server busy by itself.
-        padding_bytes: between the shortest and the longest. More padding costs more than a call of its own.
+        padding_bytes: that padding in total. With more, two batches are cheaper than one.
     """
 
     batch_bytes: float
@@ -29,10 +30,13 @@ class SizeLimits(NamedTuple):
     padding_bytes: float
 
 
-TEXT_LIMITS = SizeLimits(4096, 512, 80)
+TEXT_LIMITS = SizeLimits(4096, 512, 120)
 """These suit a CPU. A higher limit on the inputs, as for a GPU, raises them in proportion."""
-ROW_LIMITS = SizeLimits(32_768, 8192, 400)
+ROW_LIMITS = SizeLimits(32_768, 8192, inf)
 """The same for other inputs, such as the rows of a table, whose cost hardly depends on their size."""
+
+MAX_LABEL_CHARACTERS = 80
+"""A row with a longer string counts as text."""
 
 _MISSING = object()
 
@@ -44,7 +48,7 @@ class Part:
     Attributes:
         parameters: its body, with null in place of the inputs.
         header_lines: all of its headers, as `name:value`.
-        shortest_bytes: the size of its smallest input in JSON. `longest_bytes` and `total_bytes` are alike.
+        longest_bytes: the size of its largest input in JSON. `total_bytes` is that of all.
     """
 
     key: Hashable
@@ -53,7 +57,6 @@ class Part:
     header_lines: Sequence[str]
     inputs: Sequence[bytes]
     is_text: bool
-    shortest_bytes: int
     longest_bytes: int
     total_bytes: int
 
@@ -106,7 +109,7 @@ def read_part(request: Request, rules: Sequence[CombineRule], headers: bytes, bo
     sizes = list(map(len, inputs))
     is_text = shape == "str" or any(map(_has_sentence, values))
     key = parameters, select_own(lines), request.target, caller, rule, shape, is_text
-    return Part(key, rule, parameters, lines, inputs, is_text, min(sizes), max(sizes), sum(sizes))
+    return Part(key, rule, parameters, lines, inputs, is_text, max(sizes), sum(sizes))
 
 
 def build_body(parts: Sequence[Part]) -> bytes:
@@ -136,9 +139,7 @@ def _find(document: Any, keys: Sequence[str]) -> Any:
 def _has_sentence(row: Any) -> bool:
     """Return whether a row has a column of text, which a model may pad, and not only labels."""
     cells = row.values() if isinstance(row, dict) else row if isinstance(row, list) else ()
-    return str in map(type, cells) and any(
-        type(cell) is str and len(cell) > TEXT_LIMITS.padding_bytes for cell in cells
-    )
+    return str in map(type, cells) and any(type(cell) is str and len(cell) > MAX_LABEL_CHARACTERS for cell in cells)
 
 
 def _shape_of(value: Any) -> Hashable:

@@ -134,12 +134,8 @@ class _BatchRun:
         """Take similar requests out of the queue, but leave the other new batches their share of it."""
         queue = self._queue
         most = self._service.batches.claim_share(len(queue.waiters))
-        riders: list[Waiter] = []
-        for waiter in queue.waiters:
-            if len(riders) >= most or self._batch.is_full:
-                break
-            if waiter.part is not None and waiter not in queue.ledger.claims and self._batch.add(waiter.part):
-                riders.append(waiter)
+        unclaimed = ((each, each.part) for each in queue.waiters if each.part and each not in queue.ledger.claims)
+        riders = self._batch.choose(unclaimed, most)
         queue.lend(riders)
         return riders
 
@@ -170,7 +166,8 @@ class _BatchRun:
         """Get and divide the response, and learn from its outcome."""
         upstream = assignment.engine.server.upstream
         headers = _with_host(merge_equal([part.header_lines for part in self._batch.parts]), upstream)
-        seconds = min(self._limit.timeout_seconds, self._service.timeout_seconds or inf)
+        seconds = self._limit.timeout_seconds(self._batch.inputs, assignment.engine.stats.latency)
+        seconds = min(seconds, self._service.timeout_seconds or inf)
         try:
             response = await self._shared.send_batch(
                 upstream, "POST", target, body=body, headers=headers, timeout_seconds=seconds

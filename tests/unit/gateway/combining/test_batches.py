@@ -191,7 +191,7 @@ def play(largest_accepted, seconds):
 
 def test_a_server_that_fails_every_batch_gets_only_rare_trials():
     _, failed = play(lambda _: 1, 3600)
-    assert failed[:5] == [32, 16, 8, 4, 2]
+    assert failed[:4] == [32, 16, 2, 2]
     assert len(failed) <= 22
 
 
@@ -206,10 +206,21 @@ def test_the_limit_recovers_after_an_outage():
     assert succeeded[-1] == 32
 
 
-def test_the_timeout_follows_the_batches():
+def test_the_timeout_follows_the_time_of_an_input():
     limit = BatchLimit()
-    for _ in range(30):
-        limit.record_success(32, 0.1)
-    quick_seconds = limit.timeout_seconds
-    limit.record_failure(32, 32, quick_seconds, 0.0)
-    assert (quick_seconds, limit.timeout_seconds) == (10, 100)
+    assert [limit.timeout_seconds(4, call_seconds) for call_seconds in (None, 0.01, 60.0)] == [3600, 10, 1200]
+    limit.record_success(2, 2.0)
+    assert limit.timeout_seconds(32, 2.0) == 160
+    limit.record_failure(32, 32, 160.0, 0.0)
+    assert limit.timeout_seconds(32, 2.0) == 800
+
+
+def test_a_pause_outlasts_several_of_the_failed_batch():
+    limit = BatchLimit()
+    limit.record_failure(2, 2, 60.0, 0.0)
+    assert [limit.max_inputs(32, at) for at in (599, 601)] == [0, 2]
+
+
+def test_a_batch_takes_the_texts_that_need_the_least_padding():
+    waiting = [(length, part({"input": "x" * length})) for length in (90, 20, 55, 85, 50, 25, 60, 45)]
+    assert Batch(part({"input": "x" * 50}), 32, 32).choose(waiting, 32) == [50, 55, 45, 60, 25, 20]
