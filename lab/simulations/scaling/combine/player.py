@@ -69,11 +69,9 @@ class CombiningFleet(Fleet):
     def _take_batch(self) -> list[Input]:
         members = [self.waiting.popleft()]
         batch = Batch(_part(members[0].words), DEFAULT_COMBINE_LIMIT, self._limit)
-        for other in islice(self.waiting, SEARCH_DEPTH):
-            if batch.is_full:
-                break
-            if other.key == members[0].key and batch.add(_part(other.words)):
-                members.append(other)
+        searched = islice(self.waiting, SEARCH_DEPTH)
+        similar = ((other, _part(other.words)) for other in searched if other.key == members[0].key)
+        members += batch.choose(similar, self._limit)
         for rider in members[1:]:
             self.waiting.remove(rider)
         return members
