@@ -13,7 +13,7 @@ from trimtab_common.signals import Signal
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Failed, Pod, PodMetric, PodsAverage, Replicas, Utilization
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
-from trimtab_controller.model.snapshot import Known, PodRequests, ScaleView
+from trimtab_controller.model.snapshot import Known, PodRequests, QueueView, ScaleView
 from trimtab_controller.scaler.parse import parse_autoscaler
 from trimtab_controller.scaler.patch import apply_body
 
@@ -67,10 +67,13 @@ class Cluster:
         seconds, queued = (10.0, 50.0) if load > 1.0 else (0.05, 0.0)
         tokens = {Signal.TTFT: seconds, Signal.ITL: 0.02} if self.policy.spec.slo.tokens else {}
         servers = fleet(busy * CAPACITY_RPS, seconds, size=self.replicas, queued=queued, extra=tokens)
+        self.apply(servers, busy)
+
+    def apply(self, servers, busy, **readings):
         requests = PodRequests(cpu="cpu" in self.requested, gpu="nvidia.com/gpu" in self.requested)
         scale = ScaleView(self.replicas, self.replicas, requests=requests)
         live = self.hpa and parse_autoscaler(self.hpa)
-        plan = self.controller.tick(servers, hpa=Known(live), scale=Known(scale))
+        plan = self.controller.tick(servers, hpa=Known(live), scale=Known(scale), **readings)
         assert plan.resize is None
         if plan.hpa:
             self.hpa = (self.hpa or {}) | apply_body(plan.hpa, self.policy.key, live)
@@ -108,3 +111,26 @@ def test_the_hpa_of_an_example_policy_grows_under_load_and_returns_to_its_minimu
     assert needed > minimum
     cluster.run_until(lambda replicas: replicas >= needed, rps=0.95 * needed * CAPACITY_RPS)
     cluster.run_until(lambda replicas: replicas == minimum, rps=0.1 * CAPACITY_RPS)
+
+
+def test_the_workers_of_the_guide_keep_up_with_their_list_and_return_to_their_minimum():
+    document = example("docs/scale-workers.md", "LoadPolicy")
+    policy = LoadPolicy.model_validate(document | {"spec": document["spec"] | {"mode": "enforce"}})
+    cluster = Cluster(policy, MANUALS_POD)
+    waiting = 0.0
+
+    def run(minutes, arrival_rps):
+        """Yield the wait in the list, and the replicas, in each tick. A task takes 0.5 s."""
+        nonlocal waiting
+        for _ in range(4 * minutes):
+            finished = min(waiting + 15 * arrival_rps, 15 * cluster.replicas / 0.5)
+            waiting += 15 * arrival_rps - finished
+            workers = fleet(finished / 15 / cluster.replicas, 0.5, size=cluster.replicas)
+            backlog = Known(QueueView(round(waiting), 0, in_list=round(waiting)))
+            cluster.apply(workers, finished / 30 / cluster.replicas, queue=backlog)
+            yield waiting / arrival_rps, cluster.replicas
+
+    waits, replicas = zip(*run(45, arrival_rps=9.0), strict=True)
+    assert sum(wait <= policy.spec.slo.latency for wait in waits) >= policy.spec.slo.quantile * len(waits)
+    assert max(replicas) <= 10
+    assert list(run(45, arrival_rps=0.2))[-1] == (0.0, 1)
