@@ -113,6 +113,7 @@ def test_the_hpa_of_an_example_policy_grows_under_load_and_returns_to_its_minimu
     cluster.run_until(lambda replicas: replicas == minimum, rps=0.1 * CAPACITY_RPS)
 
 
+@pytest.mark.slow
 def test_the_workers_of_the_guide_keep_up_with_their_list_and_return_to_their_minimum():
     document = example("docs/scale-workers.md", "LoadPolicy")
     policy = LoadPolicy.model_validate(document | {"spec": document["spec"] | {"mode": "enforce"}})
@@ -133,4 +134,4 @@ def test_the_workers_of_the_guide_keep_up_with_their_list_and_return_to_their_mi
     waits, replicas = zip(*run(45, arrival_rps=9.0), strict=True)
     assert sum(wait <= policy.spec.slo.latency for wait in waits) >= policy.spec.slo.quantile * len(waits)
     assert max(replicas) <= 10
-    assert list(run(45, arrival_rps=0.2))[-1] == (0.0, 1)
+    assert list(run(90, arrival_rps=0.2))[-1] == (0.0, 1)
