@@ -117,7 +117,7 @@ def set_picker_timeouts(config: Any, seconds: float) -> None:
     resources = config["static_resources"]
     for chain in resources["listeners"][0]["filter_chains"]:
         for entry in chain["filters"][0]["typed_config"]["http_filters"]:
-            settings = entry["typed_config"]
+            settings = entry.get("typed_config", {})  # a discovered filter has none
             if "message_timeout" in settings and float(settings["message_timeout"].removesuffix("s")) < seconds:
                 settings["message_timeout"] = timeout
     picker = resources["clusters"][1]

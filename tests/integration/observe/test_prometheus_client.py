@@ -21,6 +21,7 @@ from support.eventually import PATIENCE_SECONDS, eventually
 
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, NotFound, Rejected, Throttled, TimedOut, Unreachable
+from trimtab_common.policy.presets import load_preset
 from trimtab_common.settings import Settings
 from trimtab_controller.observe.metrics_reader import MetricsReader
 from trimtab_controller.observe.prometheus import client as adapter
@@ -301,7 +302,17 @@ def test_ten_policies_of_ten_instances_cost_as_much_as_one(serve, policy):
         for p in range(10)
         for i in range(10)
     ]
-    server = serve(lambda h: h.reply({"status": "success", "data": {"resultType": "vector", "result": instances}}))
+    required_metrics = [
+        instance | {"metric": instance["metric"] | {"metric": name}}
+        for name in load_preset("fastapi").requires
+        for instance in instances
+    ]
+
+    def reply(handler):
+        result = required_metrics if "query=label_replace" in handler.path else instances
+        handler.reply({"status": "success", "data": {"resultType": "vector", "result": result}})
+
+    server = serve(reply)
     reader = MetricsReader(settings(server.url))
     counts = []
     for amount in (1, 10):
@@ -309,7 +320,7 @@ def test_ten_policies_of_ten_instances_cost_as_much_as_one(serve, policy):
         policies = [policy(f"p{i}", signals={"preset": "fastapi"}) for i in range(amount)]
         answer = reader.read(policies, AT, Deadline.after(PATIENCE_SECONDS))
         counts.append(len(server.requests) - before)
-        assert all(len(metrics.names()) == 10 for metrics in answer.policies.values())
+        assert all(len(metrics.names()) == 10 and not metrics.missing for metrics in answer.policies.values())
     assert counts[0] == counts[1]
     reader.close()
 
