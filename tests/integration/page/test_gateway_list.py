@@ -27,7 +27,7 @@ def jobs(clock):
 
 @pytest.fixture
 def gateway(clock, jobs, monkeypatch):
-    """A gateway whose rankings come from the test, so that it is no fault that nothing reads them from Redis."""
+    """A gateway whose rankings are injected by the test. Its fault for an unread Redis is suppressed."""
     read_status = SharedState.status
     monkeypatch.setattr(SharedState, "status", lambda state: replace(read_status(state), fault=""))
     monkeypatch.setattr("trimtab_gateway.dashboard.data.JobFigures", lambda _: jobs)
