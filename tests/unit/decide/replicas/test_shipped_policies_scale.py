@@ -133,5 +133,5 @@ def test_the_workers_of_the_guide_keep_up_with_their_list_and_return_to_their_mi
 
     waits, replicas = zip(*run(45, arrival_rps=9.0), strict=True)
     assert sum(wait <= policy.spec.slo.latency for wait in waits) >= policy.spec.slo.quantile * len(waits)
-    assert max(replicas) <= 10
-    assert list(run(90, arrival_rps=0.2))[-1] == (0.0, 1)
+    assert max(replicas) <= 7
+    assert list(run(45, arrival_rps=0.2))[-1] == (0.0, 1)

@@ -76,6 +76,7 @@ def _follow_stored_backlog(view: ServiceView, load: Load, before: ArrivalsState)
     """Add the lasting growth of the workers' backlog, and subtract what they have taken from it.
 
     Full replicas finish as much as they can, whatever arrives. A batch comes within one tick, and stays a backlog.
+    A backlog is followed until it is gone, also once the replicas can finish the rest within the latency target.
     """
     depth = load.in_workers_queue
     if depth is None:
@@ -83,7 +84,7 @@ def _follow_stored_backlog(view: ServiceView, load: Load, before: ArrivalsState)
     # More than the replicas can have served was cancelled or has expired.
     served = load.served_rps * (view.now - before.at)
     drained = min(max(before.stored_backlog - depth, 0), served)
-    backlog = depth if load.has_stored_backlog else 0
+    backlog = depth if load.has_stored_backlog else min(depth, before.stored_backlog)
     growth = max(backlog - before.stored_backlog, 0)
     arrived = min(growth, LASTING_GROWTH_FACTOR * before.stored_growth)
     return replace(before, total=before.total - drained + arrived, stored_backlog=backlog, stored_growth=growth)

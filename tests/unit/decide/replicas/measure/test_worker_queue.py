@@ -182,6 +182,13 @@ def test_only_the_lasting_growth_of_a_backlog_counts_as_arrivals(growth, rps):
     assert arrival_rps(controller.state.replicas.arrivals) == pytest.approx(rps)
 
 
+def test_the_end_of_a_backlog_does_not_count_as_arrivals_under_a_long_target():
+    controller = Controller(web_policy(concurrency={"perInstance": 1}, slo={"latency": "2m"}))
+    for depth in [1800] * 8 + list(range(1800, 0, -90)):
+        controller.tick(servers(4, REPLICA_RPS), published=published(4), queue=queue(depth, 4))
+    assert arrival_rps(controller.state.replicas.arrivals) == pytest.approx(2.0)
+
+
 @pytest.mark.parametrize(("warm_up", "target", "seconds"), [("40s", 3, 80), ("40s", 200, 200), ("200s", 3, 300)])
 def test_a_stored_backlog_drains_within_the_target_or_two_startups(warm_up, target, seconds):
     rules = web_policy({"warmUp": warm_up}, concurrency={"perInstance": 1}, slo={"latency": f"{target}s"})
