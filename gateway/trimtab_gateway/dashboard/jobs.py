@@ -10,6 +10,7 @@ from typing import Any
 from trimtab._clock import Clock
 from trimtab.errors import QueueError
 from trimtab_gateway.request.headers import ACCESS_HEADER, ADMIN_HEADER, TENANT_HEADER
+from trimtab_gateway.runtime.tasks import is_cancelled
 from trimtab_gateway.services.service import JobQueues
 
 READ_SECONDS = 2.0
@@ -37,7 +38,7 @@ class JobFigures:
 
     async def follow(self, queues: JobQueues) -> None:
         """Read the jobs until cancelled. While Redis is unavailable, there is a problem and no figures."""
-        while True:
+        while not is_cancelled():
             try:
                 self.record(await queues.inspect())
             except QueueError as error:
