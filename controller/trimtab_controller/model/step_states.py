@@ -14,6 +14,7 @@ class SilenceState:
         is_first: whether the learned throughput is still that from before the silence.
         answered_at: when one of the added replicas first answered a scrape.
         unanswered_steps: how many steps in a row have followed another without such an answer.
+        replicas_before: the fleet's size before the first step.
     """
 
     at: float
@@ -21,6 +22,7 @@ class SilenceState:
     is_first: bool = True
     answered_at: float | None = None
     unanswered_steps: int = 0
+    replicas_before: int = 0
 
 
 class WorkerPlace(StrEnum):

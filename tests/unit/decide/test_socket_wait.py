@@ -132,6 +132,8 @@ THIRD_STEP = [*SECOND_STEP, (silent(6) + added(6, 12, 1510.0), 67)]
         "half of the scrapes time out": ([(fleet(), 9), (fleet(10.0, success=0.5), 1)], 6),
         "one scrape times out": ([(fleet(), 9), (fleet(10.0, success=0.75), 1)], 4),
         "half of the fleet": ([(fleet(), 9), (silent(2) + fleet()[2:], 1)], 5),
+        "half, and then the rest": ([(fleet(), 9), (silent(2) + fleet()[2:], 1), (silent(), 1)], 6),
+        "all, and then half": ([*ONSET, (silent(2) + fleet()[2:], 1)], 6),
         "one server": ([(fleet(), 9), (silent(1) + fleet()[1:], 1)], 4),
         "new replicas answer, and old ones do not": ([*ONSET, (silent() + added(4, 6, 1165.0, answers=True), 3)], 10),
         "old ones may not have been scraped yet": ([*ONSET, (silent() + added(4, 6, 1165.0, answers=True), 2)], 6),

@@ -32,9 +32,12 @@ def track_silence(tick: Tick, state: SilenceState | None) -> SilenceState | None
     if not silent or 2 * len(silent) < len(view.serving) or is_counted_calm:
         return None
     if state is None:
-        return SilenceState(
-            view.now, sum(not member.ending for member in view.fleet) + max(int(FIRST_STEP_SHARE * len(silent)), 1)
-        )
+        fleet_size = sum(not member.ending for member in view.fleet)
+        state = SilenceState(view.now, fleet_size, replicas_before=fleet_size)
+    if state.is_first:
+        # Servers are scraped at different times, so they fall silent in different ticks.
+        step = max(int(FIRST_STEP_SHARE * min(len(silent), state.replicas_before)), 1)
+        state = replace(state, replicas=max(state.replicas, state.replicas_before + step))
     added = [member for member in view.serving if member.seen and (member.seen.created_at or 0.0) >= state.at]
     if state.answered_at is None and any(map(has_answered, added)):
         state = replace(state, answered_at=view.now)
