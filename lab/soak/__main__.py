@@ -33,6 +33,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=240, help="the length of the traffic; default: 240")
     parser.add_argument("--load", type=float, default=0.75, help="the share of each fleet's capacity; default: 0.75")
     parser.add_argument("--jobs-keep", default="1h", metavar="DURATION", help="passed to the gateways; default: 1h")
+    parser.add_argument("--combine", action="store_true", help="replace a service by one with combined requests")
     parser.add_argument("--faults", nargs="+", choices=KINDS, metavar="KIND", help="draw only from these: %(choices)s")
     parser.add_argument(
         "--no-faults", dest="faults", action="store_const", const=[], help="check instead that resources level off"
@@ -50,7 +51,7 @@ def parse_arguments() -> argparse.Namespace:
 
 async def soak(arguments: argparse.Namespace) -> int:
     """Run one seed, print the verdict, and return the exit status."""
-    plan = draw_plan(arguments.seed, arguments.seconds, arguments.faults)
+    plan = draw_plan(arguments.seed, arguments.seconds, arguments.faults, combine=arguments.combine)
     folder = Path(tempfile.mkdtemp(prefix=f"soak-{arguments.mode}-{plan.seed}-"))
     print(f"Logs and records: {folder}", *plan.services, sep="\n", flush=True)
     make_system, _ = MODES[arguments.mode]

@@ -55,7 +55,7 @@ def _policy_spec(service: Service, port: int) -> dict[str, Any]:
         "interval": f"{TICK_SECONDS}s",
         "instances": {"selector": selector, "endpoint": f"http://{{pod_ip}}:{port}"},
         "slo": {"latency": "30s"},
-        "routing": {"models": [service.name]},
+        "routing": {"models": [service.name], "combine": service.combines},
         "concurrency": {"perInstance": service.slots, "queue": service.name},
         "admission": {},
         "jobs": {},

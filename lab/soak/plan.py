@@ -25,7 +25,10 @@ SPARE_REPLICAS = 2
 
 @dataclass(frozen=True)
 class Service:
-    """A model service. `images` swaps models, `chat` has OpenAI's API, `video` runs tasks, and `speech` is plain."""
+    """A model service.
+
+    `images` swaps models, `chat` has OpenAI's API, `video` runs tasks, `table` takes lists, and `speech` is plain.
+    """
 
     name: str
     replicas: int
@@ -56,9 +59,15 @@ class Service:
         return self.name == "images"
 
     @property
+    def combines(self) -> bool:
+        """Whether it takes a list of inputs, as MLflow does, and the gateway combines its requests."""
+        return self.name == "table"
+
+    @property
     def route(self) -> str:
         """The path of its inference requests."""
-        return {"chat": "/v1/chat/completions", "video": "/renders"}.get(self.name, "/generate")
+        routes = {"chat": "/v1/chat/completions", "video": "/renders", "table": "/invocations"}
+        return routes.get(self.name, "/generate")
 
 
 @dataclass(frozen=True)
@@ -84,10 +93,12 @@ class Plan:
     faults: tuple[Fault, ...]
 
 
-def draw_plan(seed: int, seconds: float, fault_kinds: Sequence[str]) -> Plan:
+def draw_plan(seed: int, seconds: float, fault_kinds: Sequence[str], *, combine: bool = False) -> Plan:
     """Draw a plan for traffic of `seconds`. A shorter run has the first faults of a longer one."""
     rng = random.Random(seed)  # noqa: S311 - not a secret
     names = ("images", "chat", "video", "speech")[: rng.randint(3, 4)]
+    if combine:
+        names = (*names[:-1], "table")
     services = tuple(_draw_service(rng, name) for name in names)
     tenants = ("red", "green", "blue")[: rng.randint(2, 3)]
     gpus = sum(service.replicas + SPARE_REPLICAS for service in services) - rng.randint(0, SPARE_REPLICAS)

@@ -81,6 +81,10 @@ class Runner:
             "each lasting fault is named": checks.unnamed_faults(self._episodes),
             "no log has a traceback": checks.tracebacks(system.log_lines()),
         }
+        if any(service.combines for service in plan.services):
+            combined = sum(call.receipt.is_combined for call in calls)
+            self._report(f"combined calls: {combined}")
+            verdict["waiting requests are combined"] = [] if combined else ["no server has received a list"]
         if not plan.faults:
             verdict["resources level off"] = resources.growing(self._usage)
         return verdict

@@ -35,7 +35,11 @@ class ServeSystem(System):
         self.metrics_urls = [f"{self.urls[0]}/metrics"]
         (self.folder / "policies").mkdir()
         for service in self.plan.services:
-            spec = {"concurrency": {"perInstance": service.slots}, "slo": {"latency": "30s"}}
+            spec = {
+                "concurrency": {"perInstance": service.slots},
+                "slo": {"latency": "30s"},
+                "routing": {"combine": service.combines},
+            }
             policy = {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": {"name": service.name}}
             if not service.is_llm:
                 (self.folder / f"policies/{service.name}.yaml").write_text(yaml.safe_dump(policy | {"spec": spec}))

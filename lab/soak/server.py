@@ -27,10 +27,11 @@ State = Literal["healthy", "failing", "hanging", "loading"]
 
 @dataclass
 class Receipt:
-    """The servers that have received a call, and whether one has done its work."""
+    """The servers that have received a call, whether one has done its work, and whether one got it in a list."""
 
     servers: list[str] = field(default_factory=list)
     is_done: bool = False
+    is_combined: bool = False
 
 
 class Server:
@@ -129,25 +130,35 @@ class Server:
         self._requests.labels(request.path, "POST", f"{response.status // 100}xx").inc()
         return response
 
-    async def _infer(self, request: web.BaseRequest, body: dict[str, Any]) -> web.StreamResponse:
-        receipt = self._receipts[body["token"]]
-        receipt.servers.append(self.address)
-        while self.state == "hanging":  # noqa: ASYNC110 - faults only assign the state
-            await asyncio.sleep(POLL_SECONDS)
-        if self.state == "failing" or body.get("poison"):
-            return web.json_response({"error": "CUDA error", "token": body["token"]}, status=500)
-        answer = {
-            "token": body["token"],
+    def _echo(self, request: web.BaseRequest, row: dict[str, Any]) -> dict[str, Any]:
+        return {
+            "token": row["token"],
             "served": f"{self.service.name}/{request.headers.get('X-Trimtab-Tenant')}",
             "choices": [{"index": 0, "delta": {"content": "word"}}],
-            "padding": body.get("padding", ""),
+            "padding": row.get("padding", ""),
         }
+
+    async def _infer(self, request: web.BaseRequest, body: dict[str, Any]) -> web.StreamResponse:
+        rows = body["instances"] if self.service.combines else [body]
+        receipts = [self._receipts[row["token"]] for row in rows]
+        for receipt in receipts:
+            receipt.servers.append(self.address)
+            receipt.is_combined |= len(rows) > 1
+        while self.state == "hanging":  # noqa: ASYNC110 - faults only assign the state
+            await asyncio.sleep(POLL_SECONDS)
+        if self.state == "failing" or any(row.get("poison") for row in rows):
+            return web.json_response({"error": "CUDA error", "tokens": [row["token"] for row in rows]}, status=500)
+        answer = self._echo(request, rows[0])
         if self.service.runs_tasks:
             task_id = secrets.token_hex(12)
             self._tasks[f"{request.path}/{task_id}"] = asyncio.create_task(self._run_task(body["seconds"], answer))
             return web.json_response({"render_id": task_id, **answer})
         async with self._slots:
-            receipt.is_done = True  # the response shows the rest
+            for receipt in receipts:
+                receipt.is_done = True  # the response shows the rest
+            if self.service.combines:
+                await asyncio.sleep(max(row["seconds"] for row in rows))
+                return web.json_response({"predictions": [self._echo(request, row) for row in rows]})
             if self.service.swaps_models and body["model"] != self._model:
                 await asyncio.sleep(MODEL_LOAD_SECONDS)
                 self._model = body["model"]

@@ -94,6 +94,8 @@ class Traffic:
         """Start a client in the background. `fields` override those of the body."""
         if service.runs_tasks and kind in ("request", "stream", "session"):
             kind = "task"
+        if service.combines and kind == "stream":
+            kind = "request"
         call, body = self._draw_call(kind, service, tenant, fields)
         path = f"/services/{service.name}{service.route}"
         if kind == "batch":
@@ -123,6 +125,8 @@ class Traffic:
             body["messages"] = [{"role": "user", "content": f"topic {self._rng.randrange(8)} " * 200}]
         if call.is_padded:
             body["padding"] = PADDING
+        if service.combines:  # only rows with equal columns are combined
+            return call, {"model": service.name, "instances": [body | {"poison": False} | fields]}
         return call, body | fields
 
     async def _run_request(self, call: Call, path: str, body: Any) -> None:
