@@ -62,9 +62,11 @@ def _restore_environment():
     try:
         yield
     finally:
-        if os.environ._data != variables:
-            os.environ.clear()
-            os.environb.update(variables)
+        for name, _ in os.environ._data.items() ^ variables.items():
+            if name in variables:
+                os.environb[name] = variables[name]
+            else:
+                del os.environb[name]
         os.chdir(folder)
 
 
@@ -110,7 +112,7 @@ def pytest_runtest_teardown(item):
 def _leaked_threads(item):
     started = set(threading.enumerate()) - item.stash[_threads_before] - item.config.stash[_shared_threads]
     started = {thread for thread in started if thread.name != _timers.THREAD_NAME}  # it lasts as long as the process
-    if tier_of(item) not in ("fast", "slow"):
+    if started and tier_of(item) not in ("fast", "slow"):
         # Servers that tests share start a thread for each connection, so only the product's own can be attributed.
         started = {thread for thread in started if thread.name.startswith("trimtab")}
     for thread in started:

@@ -8,6 +8,8 @@ import pytest
 
 from lab.cluster.binaries import SCALED_OBJECT_CRD, find_binaries
 
+pytestmark = [pytest.mark.slow, pytest.mark.foreground]
+
 SCRIPT = Path(__file__).parents[2] / "hack" / "cluster.sh"
 SYSTEM_TOOLS = ("bash", "chmod", "cmp", "cp", "dirname", "flock", "ln", "mkdir", "mv", "rm", "sed", "touch")
 

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
+pytestmark = [pytest.mark.slow, pytest.mark.foreground]
+
 SCRIPT = Path(__file__).parents[2] / "hack" / "choose-python.sh"
 DISTRIBUTION = "./distribution"
 FALLBACK = "python3"

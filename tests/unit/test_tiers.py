@@ -6,6 +6,8 @@ import re
 import pytest
 from plugins.tiers import IDLE_PRIORITY_TIMEOUT_SECONDS
 
+pytestmark = [pytest.mark.slow, pytest.mark.foreground]
+
 TESTS = """
 import pytest
 

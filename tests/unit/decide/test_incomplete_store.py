@@ -44,6 +44,7 @@ def test_a_partial_answer_removes_no_replicas():
     assert falling.run(TrimtabFromInit(falling)).replicas[-1] < warned[-1]
 
 
+@pytest.mark.slow(except_for=["flush"])
 @pytest.mark.parametrize("late", [{"store_lag_seconds": 40.0}, {"store_flush_seconds": 60.0}], ids=["delay", "flush"])
 def test_a_late_store_costs_about_as_much_as_a_prompt_one(late):
     scenes = [scene(doubling, scrapes=ScrapeModel(**fields)) for fields in (late, {})]

@@ -29,7 +29,7 @@ def test_random_fleets_follow_their_load():
     assert [each.describe() for each in outcomes if each.scene.states_slots and "slo" in each.faults] == []
 
 
-@pytest.mark.slow(except_for=["{'kind': 'comfyui'}"])
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{}, {"kind": "comfyui"}, {"has_sessions": True}], ids=str)
 def test_pods_that_request_only_a_gpu_serve_their_load_and_return_to_the_minimum(fields):
     scene = replace(SHORT, **fields)
@@ -73,7 +73,7 @@ def test_batching_servers_whose_sleep_covers_their_requests_shrink_after_a_peak(
     assert (outcome.endings["cut"], outcome.faults) == (0, [])
 
 
-@pytest.mark.slow(except_for=["150-False-comfyui"])
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["task", "comfyui"])
 @pytest.mark.parametrize(("pre_stop_seconds", "is_cut"), [(0, True), (150, False)])
 def test_tasks_are_fetched_from_a_terminating_pod_during_its_sleep(monkeypatch, kind, pre_stop_seconds, is_cut):

@@ -82,6 +82,7 @@ def _answer_twice(*arguments, answer=combine._answer):
     answer(*arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "replacement", "batch_fault", "harm"),
     [

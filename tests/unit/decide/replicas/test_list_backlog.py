@@ -73,6 +73,7 @@ def play(rules, rps_by_minute, workers=1000):
     return tuple(zip(*history[3::4], strict=True))
 
 
+@pytest.mark.slow(except_for=["a limit that the workers ignore"])
 @pytest.mark.parametrize(
     "spec",
     [
