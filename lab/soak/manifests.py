@@ -67,6 +67,8 @@ def _policy_spec(service: Service, port: int) -> dict[str, Any]:
             "gpuPool": {"name": "pool", "priority": service.priority},
         },
     }
+    if service.combines:  # beside a named queue, `perInstance` would be a limit for workers, and not the slots
+        spec["concurrency"] = {"perInstance": service.slots}
     if service.has_metrics:
         spec["signals"] = {"preset": "fastapi", "window": f"{4 * TICK_SECONDS}s"}
     return spec
