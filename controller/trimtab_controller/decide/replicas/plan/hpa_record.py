@@ -33,21 +33,16 @@ def track_hpa(view: ServiceView, state: Record) -> Record:
         state = replace(state, max_changed_at=last_tick_at)
     if state.hpa_seen_at is None:
         state = replace(state, hpa_seen_at=view.now)
-    state = _remember_own_bounds(state, view.hpa)
     return replace(
         state,
+        own_min=spec.min_replicas if _is_own_bound(view.hpa, MIN, state.own_min) else state.own_min,
+        own_max=spec.max_replicas if _is_own_bound(view.hpa, MAX, state.own_max) else state.own_max,
         hpa_min=spec.min_replicas,
         hpa_max=spec.max_replicas,
         fleet_sizes=track_fleet_sizes(view, state.fleet_sizes),
     )
 
 
-def _remember_own_bounds(state: Record, hpa: HpaView) -> Record:
-    """Return the state with the bounds that Trimtab itself has set, ignoring values from other managers."""
-    if not hpa.adopted:
-        return state
-    if state.own_min is None or taken_by(hpa, MIN) is None:
-        state = replace(state, own_min=hpa.spec.min_replicas)
-    if state.own_max is None or taken_by(hpa, MAX) is None:
-        state = replace(state, own_max=hpa.spec.max_replicas)
-    return state
+def _is_own_bound(hpa: HpaView, field: str, remembered: int | None) -> bool:
+    """Return whether a bound counts as set by Trimtab itself, and not by another manager."""
+    return hpa.adopted and (remembered is None or taken_by(hpa, field) is None)
