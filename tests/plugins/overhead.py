@@ -9,6 +9,8 @@ import redis.utils
 
 GC_THRESHOLD = 200_000
 """Allocations between collections. Each test ends with one anyway, so this only bounds the memory of a long test."""
+NOTABLE_FIXTURE_SECONDS = 0.01
+"""A quicker setup or teardown is missing from the durations of a parallel run."""
 
 
 def pytest_configure(config):
@@ -19,6 +21,16 @@ def pytest_configure(config):
     patch = pytest.MonkeyPatch()
     config.add_cleanup(patch.undo)
     patch.setattr(redis.utils, "get_lib_version", functools.cache(redis.utils.get_lib_version))
+
+    for hook in config.hook.pytest_runtest_logreport.get_hookimpls():
+        if type(hook.plugin).__name__ == "WorkerInteractor":
+            patch.setattr(hook, "function", functools.partial(_send_notable_report, hook.function))
+
+
+def _send_notable_report(send, report):
+    """Keep an uneventful setup or teardown in its worker, because sending a report costs as much as a small test."""
+    if report.when == "call" or not report.passed or report.duration >= NOTABLE_FIXTURE_SECONDS:
+        send(report)
 
 
 @pytest.hookimpl(wrapper=True)

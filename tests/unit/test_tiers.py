@@ -68,3 +68,28 @@ def test_only_idle_priority_replaces_the_timeout_that_a_test_states(pytester, mo
     pytester.makepyfile("import pytest\n@pytest.mark.timeout(7)\ndef test_long(): ...")
     (item,), _ = pytester.inline_genitems("-p", "plugins.tiers")
     assert item.get_closest_marker("timeout").args == (seconds,)
+
+
+def test_a_parallel_run_reports_what_fails_or_is_skipped_in_a_fixture(pytester, request, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(request.config.rootpath / "tests"))
+    pytester.makepyfile("""
+        import pytest
+
+        @pytest.fixture
+        def bad_setup(): raise OSError
+
+        @pytest.fixture
+        def bad_teardown():
+            yield
+            raise OSError
+
+        @pytest.fixture
+        def missing_tool(): pytest.skip()
+
+        def test_setup(bad_setup): ...
+        def test_teardown(bad_teardown): ...
+        def test_skip(missing_tool): ...
+        def test_call(): assert False
+    """)
+    result = pytester.runpytest_subprocess("-p", "plugins.overhead", "-n", "1")
+    result.assert_outcomes(passed=1, failed=1, errors=2, skipped=1)
