@@ -85,11 +85,11 @@ test-servers: env  ## real Ollama, llama.cpp, FastAPI, Gradio, BentoML, Cog and 
 	@hack/python-servers.sh $(BIN)/python kserve web
 	@$(PYTEST) --tier servers tests/servers
 
-test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and packaging: serially, on an otherwise idle machine
+test-realtime: test-tools cluster  ## kills, hangs, failovers, the tutorial and packaging: serially, on an otherwise idle machine
 	@hack/tools.sh integration
 	@$(PYTEST) --tier realtime
 
-test-release: test-tools  ## too heavy for each change: real vLLM, NIXL, SGLang, LiteLLM, Whisper and Piper, and installations (installs 8 GB)
+test-release: test-tools cluster  ## too heavy for each change: real vLLM, NIXL, SGLang, LiteLLM, Whisper and Piper, the demo, long scenes and installations (installs 8 GB)
 	@hack/tools.sh integration
 	@hack/tools.sh vllm
 	@hack/pythons.sh

@@ -486,10 +486,18 @@ def user(world, helm_program):
     return User(world, helm_program)
 
 
+ROWS_FOR_EACH_CHANGE = {"take_over_and_hand_back", "remove_min_replicas", "migrate_a_scaled_object", "remove_a_policy"}
+"""Each scene takes about 15 s, so the others run before a release."""
+
+
+def scene(row):
+    keda = [pytest.mark.keda] if "scaled_object" in row else []
+    release = [] if row in ROWS_FOR_EACH_CHANGE else [pytest.mark.release]
+    return pytest.param(row, marks=keda + release)
+
+
 @pytest.mark.usefixtures("hpa_controller")
-@pytest.mark.parametrize(
-    "row", [pytest.param(row, marks=[pytest.mark.keda] if "scaled_object" in row else []) for row in advice.TABLE]
-)
+@pytest.mark.parametrize("row", [scene(row) for row in advice.TABLE])
 def test_following_the_advice_and_deploying_again_stops_no_pod(user, row):
     globals()[row](user)
     assert user.has_watched

@@ -262,6 +262,7 @@ def idle_keda(world):
 
 @pytest.mark.usefixtures("hpa_controller")
 @pytest.mark.keda
+@pytest.mark.release
 def test_deployments_of_the_recommended_scaled_object_stop_no_replica(site):
     site.kind = "ScaledObject"
     site.use(ALL_TOOLS, ignore_rules())
@@ -300,6 +301,7 @@ def test_a_scaled_object_that_only_omits_its_minimum_scales_to_zero_despite_the_
 
 
 @pytest.mark.usefixtures("hpa_controller")
+@pytest.mark.release
 def test_the_documented_takeover_pins_the_replicas_below_the_need_until_it_is_handed_back(site):
     pause, pin, unpin, resume = (each for each in commands("docs/troubleshooting.md", "Take over") if " hpa " in each)
     need = 6

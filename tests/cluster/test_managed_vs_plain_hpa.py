@@ -92,6 +92,7 @@ def test_schedule_raises_the_managed_hpa_in_steps_before_its_window_opens(twin):
     assert killed(steered) == 5
 
 
+@pytest.mark.release
 def test_steady_load_causes_no_write_in_a_hundred_ticks(twin):
     world = twin.world
     world.policy(

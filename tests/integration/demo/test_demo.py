@@ -55,6 +55,7 @@ def left_running(monkeypatch):
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.release
 def test_demo_passes_ends_with_its_verdict_and_leaves_no_process_running(environments, left_running, tmp_path, capsys):
     status = command.demo_main(str(tmp_path / "out.json"), keep=False)
     output = capsys.readouterr().out

@@ -20,8 +20,7 @@ IDLE = replace(SHORT, shape="none", cpu_request=0.05, has_polling_core=True, mem
 GOOD = Outcome(SHORT, Counter({"on time": 100}), 3.0, 3, final_replicas=1, has_idle_growth=False, names_target=False)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.release
 def test_random_fleets_follow_their_load():
     outcomes = [play(draw_scene(seed)) for seed in range(15)]
     *invariants, _ = check_all(outcomes)  # the median of the hours needs more scenes
