@@ -1,5 +1,5 @@
 # Both stages start from this image. A tag can change under its name: docs/security.md has the command that pins its digest.
-ARG PYTHON=python:3.13-slim
+ARG PYTHON=python:3.14-slim
 
 # Builder: the environment and the build tool from hashed locks, then our own wheel with no further resolving.
 FROM ${PYTHON} AS builder

@@ -4,8 +4,8 @@ set -euo pipefail
 python=$1 venv=$2
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-    echo "trimtab: Python 3.11 or newer is needed as '$python'; name another with 'make PYTHON=... '" >&2
+if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null; then
+    echo "trimtab: Python 3.14 or newer is needed as '$python'; name another with 'make PYTHON=... '" >&2
     exit 1
 fi
 if ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
@@ -19,6 +19,6 @@ fi
 [ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
 echo "trimtab: installing the environment into $venv"
 pip() { "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile "$@"; }
-pip --require-hashes --requirement hack/constraints/build.txt # first, because it installs a pip that is three times faster
+pip --require-hashes --requirement hack/constraints/build.txt
 pip --require-hashes --requirement hack/constraints/all.txt
 pip --no-deps --no-build-isolation --editable ./trimtab --editable .

@@ -5,8 +5,16 @@
 set -euo pipefail
 python=$1
 shift
-constraints=$(dirname "${BASH_SOURCE[0]}")/constraints
+here=$(dirname "${BASH_SOURCE[0]}")
+constraints=$here/constraints
 target=${XDG_CACHE_HOME:-$HOME/.cache}/trimtab/python-servers
+
+choose_interpreter() { # NAME
+    case $1 in
+    vllm | sglang) "$here/choose-python.sh" 3.13 ;; # SGLang has no wheel for 3.14, and shares vLLM's PyTorch
+    *) echo "$python" ;;
+    esac
+}
 
 install() {
     local pins=$constraints/servers-$1.txt venv=$target/$1
@@ -16,7 +24,7 @@ install() {
     fi
     cmp -s "$pins" "$venv/installed.txt" && return
     echo "servers: installing $1"
-    "$python" -m venv --clear --without-pip "$venv"
+    "$(choose_interpreter "$1")" -m venv --clear --without-pip "$venv"
     "$python" -m pip --python "$venv" install --quiet --disable-pip-version-check --no-compile --no-deps \
         --require-hashes --only-binary :all: --requirement "$pins"
     cp "$pins" "$venv/installed.txt" # last, so that an interrupted installation is redone

@@ -62,8 +62,8 @@ recommend() { # PACKAGE
 }
 
 check_python() { # PYTHON
-    if ! "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-        prerequisites+=("Python 3.11 or newer as '$1' (or name another with 'make PYTHON=...')")
+    if ! "$1" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null; then
+        prerequisites+=("Python 3.14 or newer as '$1' (or name another with 'make PYTHON=...')")
     elif ! "$1" -c 'import ensurepip, venv' 2>/dev/null; then
         require "Python's venv module" python3-venv
     fi

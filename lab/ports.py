@@ -53,7 +53,7 @@ def _reserve(port: int) -> bool:
     """Lock the port's byte of the reservation file, and return whether no other process had."""
     try:
         fcntl.lockf(_reservation_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 

@@ -20,14 +20,11 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO, Self
 from urllib.parse import urlsplit
 
 from lab import guard
 from trimtab_common.errors import TrimtabError
-
-if TYPE_CHECKING:  # the client's tests import this module on Python 3.10
-    from typing import Self
 
 POLL_SECONDS = 0.02
 READY_WITHIN_SECONDS = 180.0
@@ -314,7 +311,7 @@ def http_ready(url: str, statuses: Collection[int] = (200,)) -> Ready:
         try:
             connection.request("GET", parts.path or "/")
             return connection.getresponse().status in statuses
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             connection.close()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Protocol
 
 from trimtab._timers import TIMERS
@@ -38,7 +38,7 @@ class Clock:
 
     def now(self) -> datetime:
         """Return the wall-clock time in UTC."""
-        return datetime.fromtimestamp(self.time(), timezone.utc)
+        return datetime.fromtimestamp(self.time(), UTC)
 
     def sleep(self, seconds: float) -> None:
         """Block the calling thread for `seconds`."""

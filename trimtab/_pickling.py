@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import Any
-
-from trimtab._compat import Self
+from typing import Any, Self
 
 
 class PickledByArguments:
     """A base class whose instances are pickled as their constructor call, not as their state."""
 
-    _constructor_call: partial[Self]
+    _constructor_call: Callable[[], Self]
 
     def __new__(cls, *args: Any, **options: Any) -> Self:
         """Create the instance and remember its constructor arguments."""
@@ -19,6 +18,6 @@ class PickledByArguments:
         instance._constructor_call = partial(cls, *args, **options)
         return instance
 
-    def __reduce__(self) -> tuple[partial[Self], tuple[()]]:
+    def __reduce__(self) -> tuple[Callable[[], Self], tuple[()]]:
         """Pickle the constructor call, so that unpickling creates a fresh instance with the same settings."""
         return self._constructor_call, ()

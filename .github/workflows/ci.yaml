@@ -15,19 +15,16 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { target: check, python: "3.11" }
-          - { target: docs, python: "3.11" }
-          - { target: test-client, python: "3.10" }
-          - { target: test, python: "3.11" }
-          - { target: test, python: "3.12" }
-          - { target: test, python: "3.13" }
+          - { target: check, python: "3.14" }
+          - { target: docs, python: "3.14" }
           - { target: test, python: "3.14" }
-          - { target: test-slow, python: "3.11" }
-          - { target: test-integration, python: "3.13" } # the image's version
-          - { target: test-cluster, python: "3.11", shard: 1/2 }
-          - { target: test-cluster, python: "3.11", shard: 2/2 }
-          - { target: test-servers, python: "3.11" }
-          - { target: test-realtime, python: "3.11" }
+          - { target: test, python: "3.15" }
+          - { target: test-slow, python: "3.14" }
+          - { target: test-integration, python: "3.14" } # the image's version
+          - { target: test-cluster, python: "3.14", shard: 1/2 }
+          - { target: test-cluster, python: "3.14", shard: 2/2 }
+          - { target: test-servers, python: "3.14" }
+          - { target: test-realtime, python: "3.14" }
     uses: ./.github/workflows/make.yaml
     permissions: { contents: read }
     with:

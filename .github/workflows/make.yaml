@@ -34,6 +34,7 @@ jobs:
         env:
           NO_SKIPS: "1"
           PIP_NO_CACHE_DIR: "1" # the runner's disk is small
+          PYTHON: python3 # the container's, whatever .python-version says
           PYTEST_ARGS: --shard=${{ inputs.shard }}
           TARGET: ${{ inputs.target }}
         run: |

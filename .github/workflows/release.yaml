@@ -22,7 +22,7 @@ jobs:
     permissions: { contents: read }
     with:
       target: test-release
-      python: "3.11"
+      python: "3.14"
       timeout-minutes: 60
 
   build:

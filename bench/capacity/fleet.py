@@ -175,7 +175,7 @@ class Fleet:
         response = None
         try:
             response = await client.request(gateway, body, lambda: self._on_first_chunk(attempt), headers.items())
-        except (OSError, EOFError):
+        except OSError, EOFError:
             pass  # counted below, as is a cancellation
         finally:
             self._unrouted.pop(request_id, None)

@@ -7,12 +7,9 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, TypeVar
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.errors import TimedOut
-
-T = TypeVar("T")
 
 MIN_TIMEOUT_SECONDS = 0.05  # a timeout of zero means "for ever" to some libraries
 
@@ -42,7 +39,7 @@ class Deadline:
         return max(MIN_TIMEOUT_SECONDS, min(timeout_seconds, self.remaining_seconds()))
 
 
-class BackgroundCall(Generic[T]):
+class BackgroundCall[T]:
     """A runner of one call at a time in a daemon thread, so that a hung call blocks neither a tick nor exit.
 
     Args:
@@ -89,7 +86,7 @@ class BackgroundCall(Generic[T]):
         return call.result()
 
 
-def _run(call: Future[T], work: Callable[[], T], finished: threading.Event) -> None:
+def _run[T](call: Future[T], work: Callable[[], T], finished: threading.Event) -> None:
     """Run `work`, store its result or exception in the future, and set the `finished` event."""
     try:
         call.set_result(work())

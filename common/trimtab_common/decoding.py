@@ -9,7 +9,7 @@ import webencodings
 
 MARK_INVALID = "trimtab-mark-invalid"
 """An error handler that puts a lone surrogate in place of invalid bytes, so that this text cannot be encoded again."""
-codecs.register_error(MARK_INVALID, lambda error: ("\udcfd", error.end))  # type: ignore[attr-defined]
+codecs.register_error(MARK_INVALID, lambda error: ("\udcfd", error.end))
 
 
 def decode_text(data: bytes, errors: str = "strict") -> str:

@@ -20,11 +20,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from traceback import clear_frames
-from typing import TypeVar
 
 from trimtab_common.terminal import printable
-
-E = TypeVar("E", bound=BaseException)
 
 
 class TrimtabError(Exception):
@@ -137,7 +134,7 @@ class NotFound(DependencyError):
     """No such object (404)."""
 
 
-def drop_frames(error: E) -> E:
+def drop_frames[E: BaseException](error: E) -> E:
     """Remove an error's traceback and causes, so that it can be stored, and return it.
 
     Their frames hold the response that was being read. They usually also hold whatever stores the error, and the

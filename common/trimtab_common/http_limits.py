@@ -158,7 +158,7 @@ class CallLimits:
                 self._response.shutdown()
             except ValueError:
                 pass  # urllib3 cannot shut down TLS inside a TLS proxy tunnel
-            except (OSError, RuntimeError):
+            except OSError, RuntimeError:
                 return  # the response has already ended
             else:
                 return

@@ -28,7 +28,7 @@ class Reply(NamedTuple):
         """The code of an error in OpenAI's format; empty for any other response."""
         try:
             return str(json.loads(self.body)["error"]["code"])
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return ""
 
 

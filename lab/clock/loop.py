@@ -9,12 +9,10 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from heapq import heappop, heappush
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from lab.clock import MONOTONIC_START, START
 from trimtab._clock import Clock
-
-T = TypeVar("T")
 
 
 class _Handle:
@@ -103,7 +101,7 @@ class LoopClock(Clock):
         return 0.0
 
 
-def run(main: Coroutine[Any, Any, T], seed: int = 0) -> T:
+def run[T](main: Coroutine[Any, Any, T], seed: int = 0) -> T:
     """Run a coroutine in virtual time. Raise the first exception that a background task has left unhandled."""
     unhandled: list[BaseException | None] = []
     random.seed(seed)  # the client library draws from the global generator

@@ -12,7 +12,7 @@
 
 static const volatile int64_t *epoch_microseconds;
 
-__attribute__((constructor)) static void map_clock_file(void) {
+[[gnu::constructor]] static void map_clock_file() {
     const char *path = getenv("VIRTUAL_CLOCK_FILE");
     int file = path ? open(path, O_RDONLY) : -1;
     void *mapped = mmap(NULL, sizeof(int64_t), PROT_READ, MAP_SHARED, file, 0);
@@ -31,9 +31,8 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     return 0;
 }
 
-int gettimeofday(struct timeval *restrict now, void *restrict zone) {
+int gettimeofday(struct timeval *restrict now, void *restrict) {
     struct timespec precise;
-    (void)zone;
     clock_gettime(CLOCK_REALTIME, &precise);
     now->tv_sec = precise.tv_sec;
     now->tv_usec = precise.tv_nsec / 1000;

@@ -10,6 +10,8 @@ from pathlib import Path
 from lab.process import LabError
 
 SOURCE = Path(__file__).with_name("virtual_clock.c")
+C23 = "-std=c2x"
+"""Every GCC accepts this name of the standard, also Debian 12's."""
 NO_COMPILER = "no C compiler for Redis in virtual time (Debian, Ubuntu: apt-get install gcc libc6-dev)"
 REDIS_OPTIONS = ("--jemalloc-bg-thread", "no")
 """That thread sleeps until a wall-clock time, so it would spin whenever the virtual clock is in the past."""
@@ -36,5 +38,6 @@ def _compile(folder: Path) -> Path:
     if compiler is None:
         raise LabError(NO_COMPILER)
     library = folder / "virtual_clock.so"
-    subprocess.run([compiler, "-shared", "-fPIC", "-o", str(library), str(SOURCE)], check=True, timeout=60)  # noqa: S603
+    command = [compiler, C23, "-shared", "-fPIC", "-o", str(library), str(SOURCE)]
+    subprocess.run(command, check=True, timeout=60)  # noqa: S603
     return library

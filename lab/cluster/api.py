@@ -121,7 +121,7 @@ class KubeApi:
         """Return whether a GET request for the path succeeds."""
         try:
             self.get(path)
-        except (ApiError, requests.RequestException):
+        except ApiError, requests.RequestException:
             return False
         return True
 

@@ -34,8 +34,8 @@ REQUEST_SECONDS = 0.01
 _REDIS_ROUND_TRIP = (run_redis.__module__, "execute")
 _RESUMABLE = CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR
 """How often these are entered depends on the version of asyncio. The functions that they call are counted."""
-_VERSION_SPECIFIC = frozenset(("<listcomp>", "<dictcomp>", "<setcomp>", "__annotate__"))
-"""Python 3.12 inlines comprehensions, and 3.14 evaluates annotations in a function."""
+_ANNOTATIONS = "__annotate__"
+"""Python evaluates annotations in a function of this name, on their first use."""
 
 
 class CallCounter:
@@ -57,7 +57,7 @@ class CallCounter:
 
     def _on_event(self, frame: FrameType, event: str, _: object) -> None:
         code = frame.f_code
-        if event != "call" or code.co_flags & _RESUMABLE or code.co_name in _VERSION_SPECIFIC:
+        if event != "call" or code.co_flags & _RESUMABLE or code.co_name == _ANNOTATIONS:
             return
         module = frame.f_globals.get("__name__", "")
         if module.startswith("trimtab") and code.co_filename.endswith(".py"):  # a dataclass's methods have no file

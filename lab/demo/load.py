@@ -83,7 +83,7 @@ class LoadGenerator:
         try:
             code = await self._client.post(self._plan.urls[side], body, lambda: first_chunk_at.append(time.monotonic()))
             status = STATUSES.get(code, Status.FAILED)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             status = Status.FAILED
         finally:
             ended_at = time.monotonic()

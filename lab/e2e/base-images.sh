@@ -27,9 +27,9 @@ commit_layer scratch "$work/sandbox" localhost/sandbox:e2e '["/bin/sleep", "infi
 
 prefix=$work/python/usr/local
 micromamba create --yes --quiet --always-copy --prefix "$prefix" --relocate-prefix /usr/local \
-    --override-channels --channel conda-forge python=3.13 pip
+    --override-channels --channel conda-forge python=3.14 pip
 rm -rf "${prefix:?}"/{conda-meta,include,man,share}
-"$prefix/bin/python" -m compileall -qq -s "$work/python" -p / "$prefix/lib/python3.13" # pods start faster
+"$prefix/bin/python" -m compileall -qq -s "$work/python" -p / "$prefix/lib/python3.14" # pods start faster
 commit_layer localhost/sandbox:e2e "$work/python" localhost/python:e2e '[]'
 
 # The user and the working directory are those of Envoy's distroless image.

@@ -175,7 +175,7 @@ def format_scaling_results(verdicts: Sequence[ScalingVerdict]) -> str:
 def _format_table(rows: Sequence[Sequence[str]], failures: Sequence[str]) -> str:
     checks = len(rows) - 1  # without the heading
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]
     totals = f"{checks - len(failures)} passed, {len(failures)} failed"
     return "\n".join([*lines, "", *failures, totals])
 

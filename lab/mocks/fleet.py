@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from lab.ports import can_bind
 from lab.process import LabError, Process, tcp_ready
@@ -23,11 +23,8 @@ class Program(Protocol):
         """Return Python's arguments for the fleet's server at this index."""
 
 
-SpecT = TypeVar("SpecT", bound=Program)
-
-
 @dataclass(frozen=True, slots=True)
-class Server(Generic[SpecT]):
+class Server[SpecT: Program]:
     """One running model server."""
 
     name: str
@@ -67,7 +64,7 @@ class Server(Generic[SpecT]):
         return dict(state)
 
 
-class Fleet(Generic[SpecT]):
+class Fleet[SpecT: Program]:
     """A thread-safe set of named model servers. As a context manager, it kills them all on exit.
 
     Args:

@@ -14,9 +14,7 @@ import struct
 import threading
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Self
 
 ACCEPT_ITERATIONS = 4
 """The iterations of the event loop between accepting a socket without TLS and starting its handler."""
@@ -150,7 +148,7 @@ class FaultProxy:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _call(self, work: Coroutine[Any, Any, T]) -> T:
+    def _call[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(10)
 
     async def _listen(self) -> None:
@@ -196,7 +194,7 @@ class FaultProxy:
         self._open[task] = writer
         try:
             await self._serve(reader, writer)
-        except (OSError, EOFError, asyncio.CancelledError):
+        except OSError, EOFError, asyncio.CancelledError:
             pass  # either side disconnected, or the connection was dropped on purpose
         except ValueError:
             pass  # a canned response was set, but the request is not HTTP

@@ -80,7 +80,7 @@ def send(url: str, request: Request) -> int | None:
             connection.request("POST", request.path, json.dumps(request.body), headers)
         response = connection.getresponse()
         body = response.read()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None
     finally:
         connection.close()

@@ -7,14 +7,12 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from lab.process import LabError
 
-Result = TypeVar("Result")
 
-
-def store(results: Iterable[Result], path: Path | None, reference: Path | None = None) -> Iterator[Result]:
+def store[Result](results: Iterable[Result], path: Path | None, reference: Path | None = None) -> Iterator[Result]:
     """Yield each result once it is in the file, and then print how many are not among those of the reference."""
     if path is None and reference is None:
         yield from results

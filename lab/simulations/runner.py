@@ -5,16 +5,13 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from pathlib import Path
-from typing import TypeVar
 
 import trimtab_controller
 from lab.process import LabError
 from lab.simulations.arguments import existing_file, positive
 from lab.simulations.records import store
-
-Task = TypeVar("Task")
-Value = TypeVar("Value")
 
 CONTROLLER_PATH = Path(trimtab_controller.__file__).parents[1]
 """`--release` or PYTHONPATH can select another controller, so reports say which one ran."""
@@ -60,15 +57,20 @@ def is_single_scene(options: argparse.Namespace) -> bool:
     return options.first is not None and options.end is None
 
 
-def run_all(play: Callable[[Task], Value], tasks: Iterable[Task], options: argparse.Namespace) -> Iterator[Value]:
+def run_all[Task, Value](
+    play: Callable[[Task], Value], tasks: Iterable[Task], options: argparse.Namespace
+) -> Iterator[Value]:
     """Yield the tasks' results in order, store them in `--out`, and count those that differ from `--reference`."""
     return store(map_in_processes(play, tasks, options.processes), options.out, options.reference)
 
 
-def map_in_processes(play: Callable[[Task], Value], tasks: Iterable[Task], processes: int) -> Iterator[Value]:
+def map_in_processes[Task, Value](
+    play: Callable[[Task], Value], tasks: Iterable[Task], processes: int
+) -> Iterator[Value]:
     """Yield the tasks' results in order. With one process, they run in this one."""
     if processes == 1:
         yield from map(play, tasks)
         return
-    with ProcessPoolExecutor(processes) as pool:
+    # Forked workers inherit the command's set-up, such as its log level and its replaced constants.
+    with ProcessPoolExecutor(processes, get_context("fork")) as pool:
         yield from pool.map(play, tasks)

@@ -57,9 +57,9 @@ def shipped():
 
 class TestDockerfile:
     def test_image_has_two_stages_on_the_same_interpreter(self):
-        assert of("ARG") == ["PYTHON=python:3.13-slim"]
+        assert of("ARG") == ["PYTHON=python:3.14-slim"]
         assert [rest.split()[0] for rest in of("FROM")] == ["${PYTHON}"] * 2
-        assert "3.13" in (ROOT / "pyproject.toml").read_text()
+        assert "3.14" in (ROOT / "pyproject.toml").read_text()
 
     def test_image_lets_its_ports_be_published(self):
         assert is_in_container(dict(pair.split("=", 1) for rest in of("ENV", 1) for pair in rest.split()))

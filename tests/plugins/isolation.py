@@ -58,7 +58,7 @@ def _restore_logging():
 @contextlib.contextmanager
 def _restore_environment():
     variables = os.environ._data.copy()  # `dict(os.environ)` decodes each entry, which costs as much as a small test
-    folder = Path.cwd()  # `contextlib.chdir` needs Python 3.11, and the client's tests also run on 3.10
+    folder = Path.cwd()
     try:
         yield
     finally:

@@ -41,8 +41,8 @@ def git_url_with_newest_dependencies(_folder):
 
 @pytest.fixture(
     scope="module",
-    params=[("3.11", wheel_with_lowest_dependencies), ("3.14", git_url_with_newest_dependencies)],
-    ids=["3.11, wheel, lowest", "3.14, git, newest"],
+    params=[("3.14", wheel_with_lowest_dependencies), ("3.15", git_url_with_newest_dependencies)],
+    ids=["3.14, wheel, lowest", "3.15, git, newest"],
 )
 def trimtab(request, tmp_path_factory):
     """The installed command. The Git URL installs the last commit, without uncommitted changes."""

@@ -38,11 +38,11 @@ def run(*command, **options):
 
 def find_python():
     """Return a Python that the user can run. That of the tests may be in root's home."""
-    check = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"
+    check = "import ensurepip, sys; sys.exit(sys.version_info < (3, 14))"
     for python in (Path(sys.executable).resolve(), Path("/usr/bin/python3")):
         if subprocess.run(["env", python, "-c", check], check=False, **AS_USER).returncode == 0:
             return python
-    return pytest.skip("an ordinary user can run no Python 3.11 or later with venv")
+    return pytest.skip("an ordinary user can run no Python 3.14 or later with venv")
 
 
 def link_programs(folder):

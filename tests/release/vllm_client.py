@@ -56,7 +56,7 @@ def read_answer(connection: HTTPConnection) -> Answer:
         try:
             response = connection.getresponse()
             text = response.read().decode()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return Answer(0)
     return Answer(response.status, tuple(re.findall(r"word\d+", text)), '"error":{' in text.replace(" ", ""))
 

@@ -29,16 +29,7 @@ class LoopThread:
         self._started.wait()
 
     def _run(self, loop_factory):
-        """Do what `asyncio.Runner` does, which Python 3.10 lacks."""
-        with contextlib.closing(loop_factory()) as loop:
-            loop.run_until_complete(self._serve())
-            remaining = asyncio.all_tasks(loop)
-            for task in remaining:
-                task.cancel()
-            if remaining:
-                loop.run_until_complete(asyncio.wait(remaining))
-            loop.run_until_complete(loop.shutdown_asyncgens())
-            loop.run_until_complete(loop.shutdown_default_executor())
+        asyncio.run(self._serve(), loop_factory=loop_factory)
 
     async def _serve(self):
         self.loop = asyncio.get_running_loop()

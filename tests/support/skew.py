@@ -28,7 +28,7 @@ def skewed(skew: str | None) -> dict[str, str]:
     """The environment of a Python process whose wall clock is off by `skew`, for example `-20s`; None: by nothing.
 
     libfaketime 0.9.10 moves the end of absolute sleeps by the skew even on a monotonic clock that it was told to
-    leave alone: `clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, ...)`, and so `time.sleep` since Python 3.11, then
+    leave alone: `clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, ...)`, and so `time.sleep`, then
     fails with EINVAL. The folder `skewed` on the path makes `time.sleep` a select() instead. Nor may it fake the
     monotonic clock as well: then each lock with a timeout waits for decades.
     """

@@ -119,7 +119,7 @@ def flags(name: str, parser: argparse.ArgumentParser) -> Entries:
                 yield f"{name} {command}", "command"
                 yield from flags(f"{name} {command}", below)
             continue
-        # Python 3.11 marks such a positional argument as required, and later versions do not. All accept none.
+        # surface.txt records such a positional argument as required, although it accepts no value too.
         is_open_list = not action.option_strings and action.nargs == "*" and action.default is None
         is_required = action.required or is_open_list
         for flag in action.option_strings or [str(action.metavar or action.dest)]:

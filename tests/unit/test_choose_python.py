@@ -1,8 +1,7 @@
-"""Which Python `.ci/run` uses, with stand-ins for the distribution's Python and for apt."""
+"""Which Python `make` uses, with stand-ins for the Pythons and for micromamba."""
 
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -10,45 +9,48 @@ from support.eventually import PATIENCE_SECONDS
 
 pytestmark = [pytest.mark.slow, pytest.mark.foreground]
 
-SCRIPT = Path(__file__).parents[2] / "hack" / "choose-python.sh"
-DISTRIBUTION = "./distribution"
-FALLBACK = "python3"
-WITHOUT_VENV = 'case "$2" in *venv*) exit 1; esac'
-APT = f"""echo progress; [ "$1" = update ] || printf '#!/bin/sh\\n' >{DISTRIBUTION}; chmod -f +x {DISTRIBUTION} || :"""
+ROOT = Path(__file__).parents[2]
+VERSION = (ROOT / ".python-version").read_text().strip()
+RIGHT = f"echo Python {VERSION}.8"
+OLDER = "echo Python 3.11.2"
+NEWER = "echo Python 3.99.0"
+UNSELECTED_SHIM = "echo 'pyenv: command not found' >&2; exit 127"
+MICROMAMBA = 'echo progress; mkdir -p "$5"; echo "$*" >>"$HOME/installations"'
 
 
-def python_of_version(*version):
-    return f'exec "{sys.executable}" -I -S -c "import sys; sys.version_info = {version}; ${{2/ensurepip, venv/sys}}"'
-
-
-def choose_python(folder, python, *, user_id=0, apt=APT):
-    for name in ("bash", "chmod"):
-        (folder / name).symlink_to(shutil.which(name))
-    for name, body in {DISTRIBUTION: python, "id": f"echo {user_id}", "apt-get": apt}.items():
-        if body is not None:
-            (folder / name).write_text(f"#!/usr/bin/env bash\n{body}\n")
-            (folder / name).chmod(0o755)
-    env = {"PATH": str(folder)}
-    command = [SCRIPT, DISTRIBUTION]
-    return subprocess.check_output(command, cwd=folder, env=env, text=True, timeout=PATIENCE_SECONDS).strip()
-
-
-@pytest.mark.parametrize(
-    ("version", "expected"),
-    [((3, 10, 12), FALLBACK), ((3, 11, 2), DISTRIBUTION), ((3, 14, 1), DISTRIBUTION), ((3, 15, 0), FALLBACK)],
-    ids=str,
-)
-def test_the_distributions_python_is_chosen_only_if_it_is_supported(tmp_path, version, expected):
-    assert choose_python(tmp_path, python_of_version(*version)) == expected
-
-
-@pytest.mark.parametrize("python", [None, WITHOUT_VENV], ids=["no Python", "no venv"])
-def test_root_installs_the_distributions_python_and_venv(tmp_path, python):
-    assert choose_python(tmp_path, python) == DISTRIBUTION
+def choose_python(folder, programs):
+    for name in ("bash", "dirname", "mkdir", "rm", "touch"):
+        if not (folder / name).exists():
+            (folder / name).symlink_to(shutil.which(name))
+    for name, body in programs.items():
+        (folder / name).write_text(f"#!/usr/bin/env bash\n{body}\n")
+        (folder / name).chmod(0o755)
+    env = {"PATH": str(folder), "HOME": str(folder)}
+    script = ROOT / "hack" / "choose-python.sh"
+    return subprocess.run([script], env=env, capture_output=True, text=True, timeout=PATIENCE_SECONDS, check=True)
 
 
 @pytest.mark.parametrize(
-    "machine", [{"user_id": 1000}, {"apt": None}, {"apt": "exit 100"}], ids=["not root", "no apt", "apt fails"]
+    ("default", "expected"),
+    [(RIGHT, "python3"), (OLDER, f"python{VERSION}"), (NEWER, f"python{VERSION}")],
+    ids=["right", "older", "newer"],
 )
-def test_the_python_on_the_path_is_chosen_if_venv_cannot_be_installed(tmp_path, machine):
-    assert choose_python(tmp_path, WITHOUT_VENV, **machine) == FALLBACK
+def test_the_pinned_version_is_found_on_the_path(tmp_path, default, expected):
+    programs = {"python3": default, f"python{VERSION}": RIGHT, "micromamba": MICROMAMBA}
+    assert choose_python(tmp_path, programs).stdout == f"{expected}\n"
+    assert not (tmp_path / "installations").exists()
+
+
+def test_a_missing_version_is_installed_once(tmp_path):
+    programs = {"python3": OLDER, f"python{VERSION}": UNSELECTED_SHIM, "micromamba": MICROMAMBA}
+    for _ in range(2):
+        assert choose_python(tmp_path, programs).stdout == f"{tmp_path}/.cache/trimtab/pythons/{VERSION}/bin/python\n"
+    (installation,) = (tmp_path / "installations").read_text().splitlines()
+    assert f"python={VERSION}" in installation.split()
+
+
+@pytest.mark.parametrize("installers", [{}, {"micromamba": "exit 1"}], ids=["no installer", "it fails"])
+def test_the_default_python_is_tried_with_a_warning_if_none_can_be_installed(tmp_path, installers):
+    done = choose_python(tmp_path, {"python3": NEWER, **installers})
+    assert done.stdout == "python3\n"
+    assert f"Python {VERSION} is not on the PATH" in done.stderr

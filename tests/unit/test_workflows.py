@@ -40,15 +40,9 @@ def test_the_local_run_includes_every_tier_but_release():
     assert "make test-all" in (ROOT / ".ci" / "run").read_text()
 
 
-@pytest.mark.parametrize(
-    ("project", "targets"),
-    [
-        pytest.param("pyproject.toml", {"test"}, id="the controller"),
-        pytest.param("trimtab/pyproject.toml", {"test", "test-client"}, id="the client library"),
-    ],
-)
-def test_every_claimed_python_version_is_tested(project, targets):
-    assert {job["python"] for job in MATRIX if job["target"] in targets} == claimed_versions(project)
+@pytest.mark.parametrize("project", ["pyproject.toml", "trimtab/pyproject.toml"])
+def test_every_claimed_python_version_is_tested(project):
+    assert {job["python"] for job in MATRIX if job["target"] == "test"} == claimed_versions(project)
 
 
 def test_the_integration_tier_runs_on_the_python_of_the_image():

@@ -6,13 +6,11 @@ import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import aclosing, suppress
 from types import TracebackType
-from typing import Any, overload
+from typing import Any, Self, overload
 
 from redis.asyncio import Redis, RedisCluster
 from redis.exceptions import NoPermissionError, NoScriptError, ResponseError
 
-from trimtab import _compat
-from trimtab._compat import Self
 from trimtab._redis_topology import RedisTopology
 from trimtab._subscription import AsyncSubscription
 from trimtab.balancer import heartbeat, prefix_log
@@ -121,7 +119,7 @@ class AsyncBalancer(BalancerBase):
             self._start_sync()
         if self._task is not None:
             with suppress(TimeoutError):
-                async with _compat.timeout(self._wait_seconds):
+                async with asyncio.timeout(self._wait_seconds):
                     await self._ready.wait()
         return self
 
@@ -132,7 +130,7 @@ class AsyncBalancer(BalancerBase):
         self._needs_start = False
         if task is None:
             return
-        _compat.cancel(task)
+        task.cancel()
         await asyncio.wait([task], timeout=3.0 * CALL_SECONDS)
 
     async def __aenter__(self) -> Self:
@@ -156,7 +154,6 @@ class AsyncBalancer(BalancerBase):
         self._task = loop.create_task(follower.run(), name=f"trimtab {self.policy}")
         # If the loop ends before the balancer does, the next pick restarts the task in another loop.
         self._task.add_done_callback(self._on_task_done)
-        _compat.track_loop_shutdown(self._task)
 
     def _is_syncing(self) -> bool:
         """Return whether the background task is running."""
@@ -185,7 +182,7 @@ class AsyncBalancer(BalancerBase):
 def _should_continue() -> bool:
     """Return whether the current task has not been cancelled. redis-py can swallow a cancellation during a timeout."""
     task = asyncio.current_task()
-    return task is not None and not _compat.cancelling(task)
+    return task is not None and not task.cancelling()
 
 
 class _RedisSync:
@@ -381,10 +378,10 @@ class _RedisSync:
         if self._session.selector.on_prompt == self._on_prompt:
             self._session.selector.on_prompt = self._session.selector.on_response = self._session.on_activity = None
         if self._early_beat is not None:
-            _compat.cancel(self._early_beat)
+            self._early_beat.cancel()
             await asyncio.wait([self._early_beat], timeout=CALL_SECONDS)
         with suppress(Exception):  # a cluster client also raises built-in exceptions while slots migrate
-            async with _compat.timeout(CALL_SECONDS):
+            async with asyncio.timeout(CALL_SECONDS):
                 if self._sends_heartbeats:
                     await self._run_heartbeat_script(*self._session.heartbeat.removal_arguments())
                 if self._owned:

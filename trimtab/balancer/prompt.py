@@ -54,7 +54,7 @@ def _block_ends() -> tuple[int, ...]:
 
 
 BLOCK_ENDS = _block_ends()
-_BLOCKS = tuple(map(slice, (0, *BLOCK_ENDS), BLOCK_ENDS))
+_BLOCKS = tuple(map(slice, (0, *BLOCK_ENDS), BLOCK_ENDS, strict=False))
 
 
 def least_uncached_bytes(prompt_bytes: int, cached_bytes: int) -> int:
@@ -109,7 +109,7 @@ def read_prompt(source: PromptSource, key: bytes) -> Prompt | None:
     try:
         request = as_request(source)
         return None if request is None else _hash_request(request, key)
-    except (ValueError, TypeError, OverflowError, RecursionError):
+    except ValueError, TypeError, OverflowError, RecursionError:
         return None
 
 
@@ -199,7 +199,7 @@ def _pack_token_ids(values: Sequence[Any]) -> bytes:
     """Return a tokenized prompt at four bytes per token, like text; empty if these are not token ids."""
     try:
         return array("I", values).tobytes()
-    except (TypeError, OverflowError):
+    except TypeError, OverflowError:
         return b""
 
 

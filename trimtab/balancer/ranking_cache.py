@@ -12,10 +12,10 @@ A ranking with a lower sequence number is rejected unless it was published later
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import StrEnum
 from math import inf
 from threading import RLock
 
-from trimtab._compat import StrEnum
 from trimtab.balancer.selector import Selector
 from trimtab.contract import InvalidDocument, Ranking, parse_ranking
 

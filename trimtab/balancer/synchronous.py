@@ -7,12 +7,11 @@ import weakref
 from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 from redis import Redis, RedisCluster
 from redis.exceptions import NoPermissionError, NoScriptError, ResponseError
 
-from trimtab._compat import Self
 from trimtab._redis_topology import RedisTopology
 from trimtab._subscription import Subscription
 from trimtab.balancer import heartbeat, prefix_log, uwsgi

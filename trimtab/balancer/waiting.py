@@ -11,7 +11,6 @@ from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any, Protocol
 
-from trimtab import _compat
 from trimtab.balancer.ticket import Ticket
 
 MAX_BLOCK_SECONDS = 3600.0
@@ -104,7 +103,7 @@ async def wait_async(balancer: ServerSource, seconds: float) -> None:
     with balancer.waiting.one(lambda: loop.call_soon_threadsafe(available.set)):
         while balancer.lacks_servers() and (remaining := deadline - time.monotonic()) > 0:
             with suppress(TimeoutError):
-                async with _compat.timeout(remaining):
+                async with asyncio.timeout(remaining):
                     await available.wait()
             available.clear()
 

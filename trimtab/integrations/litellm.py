@@ -175,7 +175,7 @@ def _host_and_port(url: str | None) -> tuple[str | None, int | None] | None:
     try:
         parts = parse_endpoint(url or "")
         port = parts.port
-    except (TrimtabError, ValueError):
+    except TrimtabError, ValueError:
         return None
     return parts.hostname, port or (443 if parts.scheme == "https" else 80)
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
-from trimtab._compat import Self
 from trimtab.balancer.base import BalancerBase, has_untried_endpoint
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait, wait_async

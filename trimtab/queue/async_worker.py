@@ -10,7 +10,6 @@ from functools import partial
 from inspect import isawaitable
 from typing import Protocol
 
-from trimtab import _compat
 from trimtab._clock import Clock
 from trimtab.errors import QueueUnavailable
 from trimtab.queue.counters import Inspection
@@ -192,7 +191,7 @@ class _WorkerPool:
         try:
             while not self.stop.is_set() and (seconds := self.outcomes.claim_turn()):
                 with contextlib.suppress(TimeoutError):
-                    async with _compat.timeout(seconds):
+                    async with asyncio.timeout(seconds):
                         await self.stop.wait()
         finally:
             self.changed.set()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import re
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from trimtab import _compat
 from trimtab.queue.job import Job
 
 BUCKETS_PER_OCTAVE = 4
@@ -29,7 +29,7 @@ def unpack_totals(packed: bytes) -> dict[str, str]:
 
 def bucket_bound_seconds(bucket: int) -> float:
     """Return the upper bound of a bucket of the service time histogram."""
-    return 0.001 * _compat.exp2(bucket / BUCKETS_PER_OCTAVE)
+    return 0.001 * math.exp2(bucket / BUCKETS_PER_OCTAVE)
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,6 @@ that never happens. So a job counts as leaked if its only reference is in a fram
 
 from __future__ import annotations
 
-import inspect
 import sys
 from collections.abc import Callable, Iterable
 from types import FrameType
@@ -62,9 +61,6 @@ def _local_variable_ids(waiting_frame: FrameType) -> set[int]:
     for _ in range(MAX_CALLER_DEPTH):
         if frame is None:
             break
-        names = frame.f_locals
-        ids.update(map(id, names.values()))
-        if type(names) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-            names.clear()  # before Python 3.13 this is a snapshot, which would keep the values alive
+        ids.update(map(id, frame.f_locals.values()))
         frame = frame.f_back
     return ids

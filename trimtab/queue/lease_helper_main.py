@@ -143,14 +143,14 @@ def build_client(description: tuple[Any, ...], call_seconds: float) -> Any:
     if kind == "url":
         return target
     options = rest[0] | timeouts
-    # redis-py has no type annotations for ClusterNode and Sentinel.
     if kind == "cluster":
+        # redis-py has no type annotations for ClusterNode.
         nodes = [ClusterNode(host, port) for host, port in target]  # type: ignore[no-untyped-call]
         return RedisCluster(startup_nodes=nodes, **options)
     if kind == "sentinel":
-        manager = Sentinel([])  # type: ignore[no-untyped-call]
+        manager = Sentinel([])
         manager.sentinels = [build_client(sentinel, call_seconds) for sentinel in rest[2]]
-        return manager.master_for(rest[1], connection_class=target, **options)  # type: ignore[no-untyped-call]
+        return manager.master_for(rest[1], connection_class=target, **options)
     return Redis(connection_pool=ConnectionPool(connection_class=target, **options))
 
 

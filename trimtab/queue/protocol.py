@@ -12,7 +12,7 @@ import secrets
 import socket
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from functools import cache
 from importlib.resources import files
@@ -298,11 +298,11 @@ def parse_delay_seconds(value: Any) -> float | None:
         if isinstance(value, str) and "," in value:  # Tue, 22 Dec 2026 20:00:00 GMT
             value = parsedate_to_datetime(value)
         elif isinstance(value, str) and ":" in value:  # 2026-12-22T20:00:00Z
-            value = datetime.fromisoformat(re.sub("Z$", "+00:00", value.strip()))  # Python 3.10 cannot parse Z
+            value = datetime.fromisoformat(value.strip())
         elif isinstance(value, str) and value.strip()[-1:].isalpha():  # 8h
             value = parse_duration(value)
         if isinstance(value, datetime):
-            now = datetime.fromtimestamp(SYSTEM_CLOCK.time(), timezone.utc if value.tzinfo else None)
+            now = datetime.fromtimestamp(SYSTEM_CLOCK.time(), UTC if value.tzinfo else None)
             value = (value - now).total_seconds()
         number = float(value)
     except Exception:  # noqa: BLE001 - a handler's own class may raise anything

@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
-from trimtab import _compat
-
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 _workers: list[tuple[Callable[[], object], bool]] = []
@@ -63,7 +61,7 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
 
 def _is_runners(handler: Any) -> bool:
     """Return whether a signal handler is the one that `asyncio.run` installs."""
-    return _compat.is_asyncio_runner(getattr(getattr(handler, "func", None), "__self__", None))
+    return isinstance(getattr(getattr(handler, "func", None), "__self__", None), asyncio.Runner)
 
 
 def _block_signals() -> None:

@@ -146,7 +146,7 @@ def order_routers(routers: Collection[str], workload: str, seed: int) -> Sequenc
 
 def measure_workload(
     name: str, routers: Collection[str], seeds: Iterable[int], phases: Phases
-) -> Generator[CombiningRun, None, None]:
+) -> Generator[CombiningRun]:
     """Start the workload's servers once, and yield each run as it ends."""
     with start_servers(COMBINING_WORKLOADS[name].server) as servers:
         for number in seeds:

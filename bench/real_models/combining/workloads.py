@@ -40,7 +40,7 @@ class Workload:
         """Return the distance between two responses' outputs, which is infinite unless each has exactly one."""
         try:
             return dist(self.read_output(json.loads(answer)), self.read_output(json.loads(expected)))
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return inf
 
 

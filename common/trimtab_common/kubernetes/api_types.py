@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 
@@ -15,8 +15,6 @@ Replicas = Annotated[int, Field(ge=0, le=2**31 - 1)]
 Text = Annotated[str, Field(max_length=1 << 20)]
 """Text with a length limit, which also makes pydantic reject lone surrogates."""
 Raw = Mapping[str, Any]
-M = TypeVar("M", bound=BaseModel)
-T = TypeVar("T")
 
 
 class _Part(BaseModel):
@@ -211,7 +209,7 @@ class Service(_Part):
     spec: _ServiceSpec = _ServiceSpec()
 
 
-def parse_object(kind: type[M], raw: object) -> M:
+def parse_object[M: BaseModel](kind: type[M], raw: object) -> M:
     """Validate a raw API object against a model, and return the model.
 
     Raises:
@@ -224,7 +222,7 @@ def parse_object(kind: type[M], raw: object) -> M:
         raise Rejected(SYSTEM, f"the answer is no {kind.__name__} as the API describes it: {wrong}") from None
 
 
-def parse_list(raw: Raw, kind: str, read: Callable[[Raw], T]) -> list[T | None]:
+def parse_list[T](raw: Raw, kind: str, read: Callable[[Raw], T]) -> list[T | None]:
     """Parse each item of a Kubernetes list with `read`. A malformed item becomes None, and affects no other.
 
     Raises:

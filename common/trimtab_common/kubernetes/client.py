@@ -273,7 +273,7 @@ def _parse_json_object(content: bytes) -> dict[str, Any] | None:
     """Parse a response body as a JSON object; return None if it is anything else."""
     try:
         document = json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return document if isinstance(document, dict) else None
 

@@ -33,7 +33,7 @@ def run(command: Sequence[str], timeout_seconds: float) -> int:
     with process:
         try:
             output, errors = process.communicate(timeout=timeout_seconds)
-        except (subprocess.TimeoutExpired, KeyboardInterrupt):
+        except subprocess.TimeoutExpired, KeyboardInterrupt:
             with contextlib.suppress(OSError):  # it leads no process group, or has just ended
                 os.killpg(process.pid, signal.SIGKILL)
             process.kill()

@@ -135,5 +135,5 @@ def _status_message(body: str) -> str:
     """Return the message of a Status object, or the text itself if it is none."""
     try:
         return one_line(json.loads(body)["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return one_line(body)

@@ -52,7 +52,7 @@ def validate_timezone(name: str) -> str:
     """
     try:
         exists = name not in _PSEUDO_ZONES and _zone(name) is not None
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         exists = False
     if not exists:
         names = available_timezones()
@@ -81,7 +81,7 @@ def canonical_zone(name: str) -> str:
     """Return the IANA spelling of a zone that differs from it only in case, or else the name unchanged."""
     try:
         _zone(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         wanted = name.strip().lower()
         return next((zone for zone in available_timezones() if zone.lower() == wanted), name)
     return name

@@ -68,7 +68,7 @@ def _configmap_version(folder: Path) -> Path | None:
     """Return the folder that a ConfigMap mount's `..data` link points to, or None if this is not such a mount."""
     try:
         return (folder / _CONFIGMAP_DATA_LINK).resolve(strict=True)
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return None
 
 

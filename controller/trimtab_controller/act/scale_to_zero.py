@@ -148,7 +148,7 @@ class SleepWriter:
         self._mark(live, record, workload, deadline)
         try:
             self._scale(workload, 0, deadline, force=True)
-        except (Conflict, Denied, NotFound, Rejected):  # a request without an answer may have succeeded
+        except Conflict, Denied, NotFound, Rejected:  # a request without an answer may have succeeded
             self._annotate(live, NO_MARKS, deadline)
             raise
 

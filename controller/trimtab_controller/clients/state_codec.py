@@ -62,7 +62,7 @@ def decode_state(text: str, policy: str, at: float) -> PolicyState | None:
     """Parse a stored state; return None if it is invalid, of another version or policy, or newer than `at`."""
     try:
         document = _parse(migrate_document(text))
-    except (ValueError, KeyError):  # a ValidationError is a ValueError
+    except ValueError, KeyError:  # a ValidationError is a ValueError
         return None
     state = document.memory
     return state if document.policy == policy and state.at is not None and state.at <= at else None

@@ -42,7 +42,7 @@ class ShardTable:
         """Parse the table from the Lease's annotation; return None if it is malformed."""
         try:
             rows = {name: ShardRow(*map(int, row)) for name, row in json.loads(text).items()}
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             return None
         return cls(epoch, rows) if rows and all(row.since <= row.knows <= epoch for row in rows.values()) else None
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, fields, replace
 from functools import cache, partial
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 from pydantic import TypeAdapter
 
@@ -34,7 +34,6 @@ from trimtab_controller.model.snapshot import (
 from trimtab_controller.model.traffic import Traffic
 
 Json = dict[str, Any]
-T = TypeVar("T")
 
 _JSON_NAMES: Mapping[type, Mapping[str, str]] = {
     Fresh: {"age_seconds": "age"},
@@ -182,7 +181,7 @@ def _encode(value: Any, **converted: Any) -> Json:
     return encoded
 
 
-def _decode(kind: type[T], data: Mapping[str, Any], **converted: Any) -> T:
+def _decode[T](kind: type[T], data: Mapping[str, Any], **converted: Any) -> T:
     """Build a dataclass from JSON. `converted` has the fields with a layout of their own."""
     renamed = {name: data[key] for name, key in _JSON_NAMES.get(kind, {}).items() if key in data}
     decoded: T = _adapter(kind).validate_python({**data, **renamed, **converted})

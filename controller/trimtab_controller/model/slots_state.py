@@ -52,7 +52,7 @@ class TrafficCounts:
 
     def plus(self, other: TrafficCounts) -> TrafficCounts:
         """Return the sum of both counts."""
-        return TrafficCounts(*map(add, _values(self), _values(other)))
+        return TrafficCounts(*map(add, _values(self), _values(other), strict=True))
 
 
 _values = attrgetter(*(field.name for field in fields(TrafficCounts)))

@@ -6,16 +6,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any
 
 from trimtab_common.signals import Signal
 from trimtab_controller.model.client_history import ClientHistory
 from trimtab_controller.model.concurrency_state import ConcurrencyState
 from trimtab_controller.model.gpu_pool import GpuUsage
 from trimtab_controller.model.replicas_state import ReplicasState
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 STATE_VERSION = 4
 """Rises when stored values change their meaning."""
@@ -31,7 +28,7 @@ def retain_only(kept: Collection[str], *remembered: dict[Any, Any]) -> None:
                 table.pop(key, None)
 
 
-def read_only(mapping: Mapping[K, V]) -> Mapping[K, V]:
+def read_only[K, V](mapping: Mapping[K, V]) -> Mapping[K, V]:
     """Return a read-only copy of a mapping."""
     return MappingProxyType(dict(mapping))
 

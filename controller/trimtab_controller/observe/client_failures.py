@@ -72,7 +72,7 @@ def _parse_rows(texts: Iterable[str]) -> Iterator[dict[str, Any]]:
     for text in texts:
         try:
             row = json.loads(text.partition(" ")[2])
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         if isinstance(row, dict):
             yield row

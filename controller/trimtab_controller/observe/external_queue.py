@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 import redis as redis_py
 
@@ -21,8 +21,6 @@ from trimtab_controller.clients.external_redis import ExternalClients
 from trimtab_controller.clients.redis import translate_redis_error
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Attempts, Known, NotAsked, QueueView, Reading, Unknown, known
-
-Queue = TypeVar("Queue", bound=ExternalRedis)
 
 
 class ExternalQueue(NamedTuple):
@@ -53,7 +51,7 @@ class ExternalQueue(NamedTuple):
         )
 
 
-class ExternalQueueReader(ABC, Generic[Queue]):
+class ExternalQueueReader[Queue: ExternalRedis](ABC):
     """The reader of one kind of queue. Each Redis is read in its own thread, so one that hangs delays no other."""
 
     system: ClassVar[str]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 import redis
 
@@ -80,8 +79,7 @@ from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics,
 from trimtab_controller.observe.redis import RedisView, read_redis, unknown_redis
 from trimtab_controller.observe.unavailable import UnavailableServers
 
-T = TypeVar("T")
-Views = tuple[dict[str, T], list[Problem]]
+type Views[T] = tuple[dict[str, T], list[Problem]]
 """Results by policy key, and the problems encountered."""
 
 _JOIN_MARGIN_SECONDS = 0.25
@@ -362,7 +360,7 @@ def _without_kubernetes(policies: Sequence[LoadPolicy]) -> dict[str, KubeView]:
     return {key: KubeView(view.hpa, view.scale, gpus=view.gpus, gpu_quota=view.gpu_quota) for key, view in off}
 
 
-def _result_or_fallback(call: BackgroundCall[T], deadline: Deadline, fallback: Callable[[DependencyError], T]) -> T:
+def _result_or_fallback[T](call: BackgroundCall[T], deadline: Deadline, fallback: Callable[[DependencyError], T]) -> T:
     """Wait for a background call and return its result, or `fallback(error)` if it fails or times out."""
     try:
         return call.result(deadline)
@@ -370,7 +368,7 @@ def _result_or_fallback(call: BackgroundCall[T], deadline: Deadline, fallback: C
         return fallback(as_dependency_error(call.system, error))
 
 
-def _unknown_views(
+def _unknown_views[T](
     policies: Sequence[LoadPolicy], view: Callable[[LoadPolicy, str], T], error: DependencyError
 ) -> Views[T]:
     """Build an "unknown" view for every policy, and one problem, after a reader has failed."""

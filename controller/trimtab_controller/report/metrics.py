@@ -10,7 +10,7 @@ from collections import Counter as Count
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
@@ -42,7 +42,6 @@ MAX_ENDPOINT_SERIES = 200
 """The cap on per-instance series of one policy, which bounds cardinality. Redis and the journal have all weights."""
 _number: Callable[[float], str] = floatToGoString
 
-M = TypeVar("M", bound=Counter | Gauge | Histogram)
 Family = GaugeMetricFamily | CounterMetricFamily
 Values = Mapping[tuple[str, ...], float | None]
 """Metric values by their label values, excluding `policy`. None omits the series."""
@@ -127,7 +126,7 @@ class Metrics:
         """Render all metrics in Prometheus' text exposition format."""
         return generate_latest(self._of_process) + b"".join(metric.render() for metric in self._of_policies)
 
-    def _add(self, metric_type: Callable[..., M], *args: Any, **options: Any) -> M:
+    def _add[M: Counter | Gauge | Histogram](self, metric_type: Callable[..., M], *args: Any, **options: Any) -> M:
         """Create and register a process-level metric."""
         metric = metric_type(*args, **options, registry=self.registry)
         self._of_process.register(metric)

@@ -304,7 +304,7 @@ def original_values(view: HpaView) -> Mapping[str, Any]:
     try:
         original = json.loads(view.annotations.get(ORIGINAL) or "{}")
         low, high = original.get("minReplicas"), original.get("maxReplicas")
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return {}
     if not (isinstance(low, int) and isinstance(high, int) and 0 <= low <= high and high):
         return {}

@@ -61,7 +61,7 @@ def _details(hpa: HpaView) -> dict[str, str]:
     """Parse `trimtab/sleep-record`. Earlier releases did not write it, and anyone can edit it."""
     try:
         details = json.loads(hpa.annotations.get(SLEEP_RECORD, "{}"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     if not isinstance(details, dict):
         return {}

@@ -98,7 +98,7 @@ class Passage:
             queue.await_cold_start(self.waiter)
         try:
             await self._decision
-        except (OutOfMemory, WaitExpired):
+        except OutOfMemory, WaitExpired:
             queue.refuse(self.waiter, Refusal.COLD_START)
         await self._take_decision()
         self._decision = Promise()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from pydantic_core import from_json, to_json
 
@@ -15,8 +15,6 @@ from trimtab_gateway.scheduling.assignment import Assignment
 
 CANDIDATES_PER_INPUT = 4
 """How far a batch looks ahead in the queue. Further finds texts with less padding, but takes longer."""
-
-T = TypeVar("T")
 
 
 class Indivisible(Exception):
@@ -54,7 +52,7 @@ class Batch:
         """Whether no further input fits."""
         return not self._fits(self.inputs + 1, self._total_bytes + self._longest_bytes, self._longest_bytes)
 
-    def choose(self, waiting: Iterable[tuple[T, Part]], most: int) -> list[T]:
+    def choose[T](self, waiting: Iterable[tuple[T, Part]], most: int) -> list[T]:
         """Add up to `most` of the waiting parts, and return their owners. The closest texts in length go first."""
         first = self.parts[0]
         same = ((owner, part) for owner, part in (() if self.is_full else waiting) if part.key == self._key)

@@ -41,7 +41,7 @@ class Option:
         self.only = only
         self.name = self.names[-1].removeprefix("--").replace("-", "_")
         self.variable = env_var_name(self.name) if has_variable else ""
-        self.details = details | {"help": f"{text} [{self.variable}]" if has_variable else text}
+        self.details: dict[str, Any] = details | {"help": f"{text} [{self.variable}]" if has_variable else text}
 
 
 OPTIONS = {

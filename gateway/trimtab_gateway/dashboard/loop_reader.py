@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import Future
-from typing import TypeVar
 
 TIMEOUT_SECONDS = 8.0
 """How long a reader waits for a busy event loop. Prometheus gives up after 10 s, without learning the reason."""
 
-T = TypeVar("T")
 
-
-def read_on_loop(loop: asyncio.AbstractEventLoop, generator: Iterator[T]) -> list[T]:
+def read_on_loop[T](loop: asyncio.AbstractEventLoop, generator: Iterator[T]) -> list[T]:
     """Run a generator on the event loop, and return its items, which must not refer to state that changes.
 
     The loop handles requests between two items, so a large fleet does not hold them up.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from operator import sub
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from trimtab.balancer.shared_state import BYTES_PER_TOKEN
 from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
@@ -14,8 +14,6 @@ from trimtab_gateway.pool.server import Engine, Server
 from trimtab_gateway.scheduling.metrics import NO_REQUESTS, RESPONSE_SECONDS_BUCKETS, Failure, Histogram, ServerMetrics
 
 QUANTILE = 0.95
-
-K = TypeVar("K")
 
 
 class EngineWork(NamedTuple):
@@ -40,7 +38,7 @@ class Latency(NamedTuple):
 
     def since(self, earlier: Latency | None) -> Latency:
         """Return the observations that an earlier copy lacks."""
-        return self if earlier is None else Latency(*map(Histogram.since, self, earlier))
+        return self if earlier is None else Latency(*map(Histogram.since, self, earlier, strict=True))
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +60,7 @@ class Sample:
         return Sample(
             {server: total.since(earlier.servers.get(server, NO_REQUESTS)) for server, total in self.servers.items()},
             {
-                engine: EngineWork(*map(sub, total, earlier.engines.get(engine, EngineWork())))
+                engine: EngineWork(*map(sub, total, earlier.engines.get(engine, EngineWork()), strict=True))
                 for engine, total in self.engines.items()
             },
             subtract_counts(self.refused, earlier.refused),
@@ -70,7 +68,7 @@ class Sample:
             self.wait_seconds.since(earlier.wait_seconds),
             self.ttft_seconds.since(earlier.ttft_seconds),
             {
-                server: ModelLoads(*map(sub, total, earlier.model_loads.get(server, ModelLoads())))
+                server: ModelLoads(*map(sub, total, earlier.model_loads.get(server, ModelLoads()), strict=True))
                 for server, total in self.model_loads.items()
             },
             self.latency.since(earlier.latency) if self.latency else None,
@@ -116,7 +114,7 @@ class TrafficSummary(NamedTuple):
     batch_size: float | None = None
 
 
-def subtract_counts(counts: Mapping[K, int], part: Mapping[K, int]) -> dict[K, int]:
+def subtract_counts[K](counts: Mapping[K, int], part: Mapping[K, int]) -> dict[K, int]:
     """Return the counts without a part of them. Unlike a `Counter`, it keeps those that become 0."""
     return {key: count - part.get(key, 0) for key, count in counts.items()}
 

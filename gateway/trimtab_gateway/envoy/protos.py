@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from google.protobuf.message import DecodeError, Message
 
 from trimtab_gateway.envoy.messages_pb2 import (
@@ -58,8 +56,6 @@ __all__ = [
     "parse_message",
 ]
 
-MessageT = TypeVar("MessageT", bound=Message)
-
 
 def namespace_of(metadata: Metadata, namespace: str) -> dict[str, Value]:
     """Return the values in one namespace of a request's dynamic metadata."""
@@ -85,7 +81,7 @@ def header_map(headers: HeaderMap) -> dict[str, str]:
     return {header.key.lower(): header.raw_value.decode("latin-1") or header.value for header in pairs}
 
 
-def parse_message(message_class: type[MessageT], data: bytes) -> MessageT:
+def parse_message[MessageT: Message](message_class: type[MessageT], data: bytes) -> MessageT:
     """Parse a serialized protobuf message. Raise `GrpcError` if it is malformed."""
     try:
         return message_class.FromString(data)

@@ -61,7 +61,7 @@ def _parse_head(line: bytes) -> tuple[dict[str, Any], BodyFile | None]:
     try:
         head = json.loads(line)
         version = head["version"]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise UnknownFormat("it is not an HTTP job; give Python producers a queue of another name") from None
     if version in (EXTENDED_VERSION, BODY_KEY_VERSION) and "file" in head:
         return head, BodyFile(*head["file"]) if head["file"] else None

@@ -221,7 +221,7 @@ async def _read_document(get: Get, engine: str) -> bytes:
     """Return an engine's 2xx answer at the path of its OpenAPI document; empty if it gives none."""
     try:
         response = await get(OPENAPI_PATH, f"{PAGE_STEP} - {engine}")
-    except (TimeoutError, ResultTooLarge):
+    except TimeoutError, ResultTooLarge:
         return b""
     return response.body if response is not None and response.is_success else b""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab._outage_log import OutageLog
@@ -16,7 +16,6 @@ LOAD_SECONDS = 5.0
 _IDENTICAL_PODS = ("Deployment/", "ReplicaSet/", "DaemonSet/")
 """Workloads whose pods all do the same. A StatefulSet or a RayCluster may consist of a leader and workers."""
 
-T = TypeVar("T")
 Labels = Mapping[str, str]
 
 log = logging.getLogger("gateway")
@@ -44,7 +43,7 @@ class Pod(NamedTuple):
         return self.workload if self.workload.startswith(_IDENTICAL_PODS) else self.name
 
 
-class Mirror(Generic[T]):
+class Mirror[T]:
     """The objects of one kind by name, as a watch reports them. They are kept while the watch fails.
 
     Args:

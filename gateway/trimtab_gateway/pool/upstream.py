@@ -173,7 +173,7 @@ def parse_url(endpoint: str) -> ServerUrl | None:
     try:
         parts = parse_endpoint(listed)
         port = parts.port or DEFAULT_PORTS[parts.scheme]
-    except (TrimtabError, ValueError):
+    except TrimtabError, ValueError:
         return None
     host = parts.hostname or ""
     return ServerUrl(parts.scheme, host, port, base_path_of(parts.path), next(filter(is_ip_address, (host, ip)), ""))

@@ -78,7 +78,7 @@ def _find_value(document: object, key: str, task_id: str) -> object:
         elif isinstance(document, list):
             try:
                 document = document[int(name)]
-            except (ValueError, IndexError):
+            except ValueError, IndexError:
                 return None
         else:
             return None

@@ -54,7 +54,7 @@ def parse_or_scan(body: bytes, scanner: ModelScanner) -> Mapping[str, Any] | Non
     """Return a body as a JSON object. Show any other body to the scanner, and return None."""
     try:
         document = as_request(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     if document is None:
         scanner.scan(body)

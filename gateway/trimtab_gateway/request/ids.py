@@ -42,7 +42,7 @@ def ids_outside_lists(text: str) -> list[str]:
     """Return the ids of a JSON document that are not only in a list of records, such as the results of a search."""
     try:
         return ids_in_json(json.dumps(_drop_lists(json.loads(text))))
-    except (ValueError, RecursionError):  # it may have been cut off
+    except ValueError, RecursionError:  # it may have been cut off
         return ids_in_json(text.partition("[")[0])
 
 

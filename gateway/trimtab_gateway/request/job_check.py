@@ -38,5 +38,5 @@ class JobCheck(NamedTuple):
         try:
             rules, *others = json.loads(header)
             return cls(rules and OutcomeRules(*rules), *others)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return None

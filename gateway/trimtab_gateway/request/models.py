@@ -38,7 +38,7 @@ def models_in_body(request: Request, body: bytes) -> list[str] | None:
         return _models_in_form(body)
     try:
         fields: Any = json.loads(body, object_pairs_hook=tuple)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(fields, tuple):
         return None

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Generic, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Self
 
 
-class Promise(Generic[T]):
+class Promise[T]:
     """Like an `asyncio.Future`, except that the handler continues before `set_result` returns.
 
     Admission relies on that: a request that it releases counts on its engine before the next one is considered.

@@ -76,7 +76,7 @@ class Histogram:
 
     def add(self, other: Histogram) -> None:
         """Count the observations of another histogram with the same bounds."""
-        self.counts = list(map(add, self.counts, other.counts))
+        self.counts = list(map(add, self.counts, other.counts, strict=False))
         self.total += other.total
 
     def copy(self) -> Histogram:
@@ -86,7 +86,7 @@ class Histogram:
     def since(self, earlier: Histogram) -> Histogram:
         """Return the observations that an earlier copy lacks."""
         difference = Histogram(self.bounds)
-        difference.counts = list(map(sub, self.counts, earlier.counts))
+        difference.counts = list(map(sub, self.counts, earlier.counts, strict=False))
         difference.total = self.total - earlier.total
         return difference
 

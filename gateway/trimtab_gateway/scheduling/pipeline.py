@@ -151,7 +151,7 @@ def _cheapest(engines: Sequence[Engine], context: Context) -> list[Engine]:
     totals: Sequence[float] = [1.0] * len(engines)
     for term in _cost_terms:
         if (factors := term(engines, context)) is not None:
-            totals = list(map(mul, totals, factors))
+            totals = list(map(mul, totals, factors, strict=False))
     totals = equal_hits.adjust_costs(engines, totals, context)
     lowest = min(totals)
     return [engine for engine, total in zip(engines, totals, strict=True) if total == lowest]

@@ -36,5 +36,6 @@ def context_bytes(engine: Engine, prompt: Prompt) -> float:
 def _occupied_bytes(engine: Engine, prompt: Prompt) -> int:
     """Return the longest prefix that a prompt has in common with a request in flight."""
     # A hash covers all text before it, so equal hashes are always the leading ones.
-    blocks = max((sum(map(eq, sent.hashes, prompt.hashes)) for sent in engine.state.own_requests), default=0)
+    matches = (sum(map(eq, sent.hashes, prompt.hashes, strict=False)) for sent in engine.state.own_requests)
+    blocks = max(matches, default=0)
     return BLOCK_ENDS[blocks - 1] if blocks else 0

@@ -223,7 +223,7 @@ class Envoy:
             while True:
                 try:
                     return await self._call_admin(method, target, DRAIN_SECONDS)
-                except (ConnectionRefusedError, FileNotFoundError):
+                except ConnectionRefusedError, FileNotFoundError:
                     raise
                 except OSError:  # such as a full backlog, or too many open files
                     await asyncio.sleep(POLL_SECONDS)

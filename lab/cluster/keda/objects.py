@@ -133,7 +133,7 @@ class ScaledObject:
             raise NotImplementedError(f"the KEDA stand-in has no scaler for: {', '.join(sorted(unsupported))}")
         modifiers = self.spec.get("advanced", {}).get("scalingModifiers")
         if not modifiers:
-            return list(map(_trigger_metric, self.trigger_metric_names, triggers))
+            return list(map(_trigger_metric, self.trigger_metric_names, triggers, strict=False))
         composite = Metric(
             name=COMPOSITE_METRIC,
             target=modifiers["target"],

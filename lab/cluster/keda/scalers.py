@@ -54,7 +54,7 @@ def read_metric(metric: Metric, fetch: Fetch, now: float) -> float | None:
         if metric.formula is None:
             return next(iter(values.values()))
         return _evaluate(ast.parse(metric.formula, mode="eval").body, values)
-    except (TriggerError, ZeroDivisionError):
+    except TriggerError, ZeroDivisionError:
         return None
 
 

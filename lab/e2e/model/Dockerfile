@@ -1,4 +1,4 @@
-ARG PYTHON=python:3.13-slim
+ARG PYTHON=python:3.14-slim
 FROM ${PYTHON}
 WORKDIR /app
 COPY requirements.txt .

@@ -145,7 +145,6 @@ class ApiServer:
             self.advance()  # the engine's next event is now earlier
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Python 3.11 logs a traceback for a task of its own that is cancelled before it starts.
         connection = asyncio.create_task(self._serve_connection(reader, writer))
         self._connections.add(connection)
         connection.add_done_callback(self._connections.discard)

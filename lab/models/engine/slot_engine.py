@@ -43,7 +43,9 @@ class SlotEngine(Engine):
         """Continue from the most similar idle prompt, and return the blocks that it has in common with this one."""
         if not self._idle_prompts:
             return 0
-        matches: list[int] = [sum(takewhile(bool, map(eq, blocks, prompt))) for prompt in self._idle_prompts]
+        matches: list[int] = [
+            sum(takewhile(bool, map(eq, blocks, prompt, strict=False))) for prompt in self._idle_prompts
+        ]
         best = matches.index(max(matches))
         loses_most = 2 * matches[best] < len(self._idle_prompts[best])
         if not (self.saves_prompts and loses_most):

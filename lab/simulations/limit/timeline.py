@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 EPOCH = 1_800_000_000.0
 """The Unix time at which each scene starts."""
@@ -21,7 +19,7 @@ class Timeline:
         self._events: list[tuple[float, int, Callable[[Any], None], Any]] = []
         self._order = count()
 
-    def call_later(self, seconds: float, callback: Callable[[T], None], argument: T) -> None:
+    def call_later[T](self, seconds: float, callback: Callable[[T], None], argument: T) -> None:
         """Schedule a call."""
         heappush(self._events, (self.now + seconds, next(self._order), callback, argument))
 

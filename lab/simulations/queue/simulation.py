@@ -66,7 +66,7 @@ class _Simulation:
         self.events: list[tuple[float, int, Callable[[], None]]] = []
         self.sequence = itertools.count()
         self.waiting: list[int] = []
-        self.idle: list[Generator[float, None, None]] = []
+        self.idle: list[Generator[float]] = []
         self.attempts = [1] * len(scene.requests)
         self.result = Result()
 
@@ -94,14 +94,14 @@ class _Simulation:
 
         self._after(seconds, enqueue)
 
-    def _resume(self, thread: Generator[float, None, None]) -> None:
+    def _resume(self, thread: Generator[float]) -> None:
         seconds = next(thread)
         if seconds == IDLE:
             self.idle.append(thread)
         else:
             self._after(seconds, lambda: self._resume(thread))
 
-    def _work(self, backoff: OutageBackoff, is_broken: bool) -> Generator[float, None, None]:
+    def _work(self, backoff: OutageBackoff, is_broken: bool) -> Generator[float]:
         """Act as one thread of a worker, yielding the seconds that each step takes."""
         while True:
             if not self.waiting:

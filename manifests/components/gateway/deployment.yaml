@@ -69,7 +69,7 @@ spec:
             - { name: api-access, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
       containers:
         - name: envoy
-          image: envoyproxy/envoy:distroless-v1.40.0
+          image: envoyproxy/envoy:distroless-v1.40.2
           args: [--config-path, /etc/envoy/envoy.yaml, --concurrency, "2", --log-level, warn, --disable-hot-restart, --file-flush-interval-msec, "1000"]
           workingDir: / # the image's is the home folder of its own user
           ports:

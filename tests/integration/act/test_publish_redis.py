@@ -303,7 +303,7 @@ def test_of_many_writers_the_newest_epoch_wins_and_seq_only_grows(redis, redis_s
         for _ in range(25):
             try:
                 seq = publisher.publish(POLICY, make_publish(1.0, limit=epoch), at=1.0, fence=leads(epoch))
-            except (LostLease, Rejected):
+            except LostLease, Rejected:
                 continue
             accepted.append((seq, epoch))
         client.close()

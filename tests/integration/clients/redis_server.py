@@ -44,9 +44,9 @@ def _await_answer(port, process):
         while time.monotonic() < until and process.poll() is None:
             try:
                 probe.ping()
-            except (redis.AuthenticationError, redis.exceptions.NoPermissionError):
+            except redis.AuthenticationError, redis.exceptions.NoPermissionError:
                 return
-            except (redis.ConnectionError, redis.TimeoutError):
+            except redis.ConnectionError, redis.TimeoutError:
                 time.sleep(0.02)
             else:
                 return

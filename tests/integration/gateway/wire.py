@@ -117,7 +117,7 @@ class Exchange:
             while piece := response.read(PIECE_BYTES):
                 size += len(piece)
                 time.sleep(self.read_gap_seconds)
-        except (ConnectionError, HTTPException):
+        except ConnectionError, HTTPException:
             return "cut"
         if response.length:
             return "cut"

@@ -7,6 +7,7 @@ regenerated. Its servers echoed each request's `input`, and refused "invalid" an
 import base64
 import hmac
 import json
+import shutil
 import threading
 import time
 from contextlib import contextmanager
@@ -14,7 +15,6 @@ from types import SimpleNamespace
 
 import pytest
 from support import stored_data
-from support.archives import unpack_tar
 from support.eventually import eventually
 from support.job_server import JobClient, JobServer
 from support.virtual_redis import WallClock
@@ -33,7 +33,7 @@ UNFINISHED = ("queued", "queued-hook", "queued-urgent", "queued-small", "running
 
 def restore_state(folder, receiver_url):
     """Unpack the state, with its webhooks pointing at another receiver."""
-    unpack_tar(FOLDER / "state-dir.tar.gz", folder)
+    shutil.unpack_archive(FOLDER / "state-dir.tar.gz", folder)
     (log,) = folder.glob("state/appendonlydir/*.incr.aof")
     assert len(receiver_url) == len(STORED_RECEIVER), "Redis stores the length of each value"
     log.write_bytes(log.read_bytes().replace(STORED_RECEIVER, receiver_url.encode()))

@@ -9,6 +9,7 @@ named "padded" or "png" are large, so they have files or keys of their own.
 import base64
 import hmac
 import json
+import shutil
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 
@@ -16,7 +17,6 @@ import pytest
 from integration.gateway.model_fleet import Fleet, Handler
 from redis import Redis
 from support import stored_data
-from support.archives import unpack_tar
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import JobClient, JobServer
 
@@ -111,7 +111,7 @@ def replace_in_redis(url, old, new):
 @contextmanager
 def restore_jobs(commit, store, folder, receiver_url):
     """Unpack the jobs, with their webhooks pointing at another receiver, and yield the flag that names their store."""
-    unpack_tar(stored_data.FOLDER / commit / f"{store}.tar.gz", folder)
+    shutil.unpack_archive(stored_data.FOLDER / commit / f"{store}.tar.gz", folder)
     state = folder / "state"
     stored_url = STORED_RECEIVERS[commit]
     assert len(receiver_url) == len(stored_url), "the length of each value is stored"

@@ -29,7 +29,7 @@ def alive(pid):
     try:
         with open(f"/proc/{pid}/stat") as file:  # noqa: PTH123 - one word of one file
             return file.read().split()[2] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -309,7 +309,7 @@ def is_well_formed(hpa: Mapping[str, Any]) -> bool:
             for metric in spec.get("metrics") or ()
         ]
         texts = [metadata["name"], *(metadata.get("annotations") or {}).values(), *spec["scaleTargetRef"].values()]
-    except (KeyError, TypeError, AttributeError):
+    except KeyError, TypeError, AttributeError:
         return False
     return (
         hpa.get("kind", HPA) == HPA

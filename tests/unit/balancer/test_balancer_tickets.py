@@ -13,7 +13,6 @@ from contextlib import suppress
 import pytest
 
 from lab.clock import VirtualEventLoop
-from trimtab import _compat
 from trimtab.balancer import AsyncBalancer, Balancer
 from trimtab.balancer.ticket import outcome_of_exception
 
@@ -123,7 +122,7 @@ def test_cancellation_and_timeouts_release_the_ticket(async_balancer):
             await task
         assert counts(async_balancer) == {}
         with pytest.raises(TimeoutError):
-            async with _compat.timeout(0.01):
+            async with asyncio.timeout(0.01):
                 await request(asyncio.Event())
         assert counts(async_balancer) == {}
 

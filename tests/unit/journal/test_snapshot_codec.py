@@ -24,6 +24,7 @@ from trimtab_controller.model.snapshot import (
     Known,
     Published,
     QueueView,
+    Reading,
     ResourceTarget,
     ScaleView,
     ServiceSnapshot,
@@ -53,6 +54,8 @@ SCALARS = {str: TEXT, float: st.floats(allow_nan=False), Any: TEXT | st.dictiona
 
 def values_of(hint):
     """Build a strategy from type hints that sets every field, including those added later."""
+    if get_origin(hint) is Reading:
+        hint = Reading.__value__[get_args(hint)]
     origin = get_origin(hint)
     parts = [values_of(argument) for argument in get_args(hint) if argument is not ...]
     if origin in (Union, UnionType):

@@ -18,9 +18,6 @@ from trimtab import RequestCancelled
 from trimtab.errors import QueueError, RequestDead
 from trimtab.queue import Job, Reject, Retry, async_worker, worker
 
-if sys.version_info < (3, 11):  # noqa: UP036 - the client library supports Python 3.10
-    from exceptiongroup import BaseExceptionGroup  # noqa: A004 - the backport of the builtin
-
 OPTIONS = {"default_limit": 2, "max_attempts": 2, "backoff_seconds": 0, "outage_seconds": 0}
 
 

@@ -182,7 +182,7 @@ class HistoryFile:
                 try:
                     self._load_line(json.loads(text))
                     valid_lines += 1
-                except (ValueError, KeyError, TypeError, AttributeError):
+                except ValueError, KeyError, TypeError, AttributeError:
                     self.problems.append(f"{path}:{number}: invalid history line, skipped")
         if not valid_lines and self.problems:
             raise ConfigError(f"{path}: not a Trimtab history file")

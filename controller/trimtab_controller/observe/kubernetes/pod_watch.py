@@ -60,7 +60,7 @@ class PodWatch:
         raw, is_deleted = event
         try:
             pod = parse_pod(raw)
-        except (Rejected, ValueError):
+        except Rejected, ValueError:
             return  # if it is a policy's, the tick reports that it cannot be read
         with self._lock:
             self._changed.setdefault(namespace, {})[raw["metadata"].get("uid", "")] = None if is_deleted else pod

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import (
@@ -43,7 +43,6 @@ _BUILT_IN_GROUPS = frozenset({"", "apps", "autoscaling"})
 OUTAGE_FAILURES = 2
 """The number of 5xx responses for built-in resources, before any success in the tick, that indicates an outage."""
 
-T = TypeVar("T")
 Selectors = dict[str, Mapping[str, str]]
 """Pod selectors by the name of their Service."""
 _ReadKey = tuple[str, PodSelector | str]
@@ -151,11 +150,13 @@ class TickReader:
             self._controls[path] = read_control(self._kube, path, self._deadline)
         return self._controls[path]
 
-    def read(self, path: str, parse: Callable[[Mapping[str, Any]], T], missing: T | None = None) -> Known[T] | Unknown:
+    def read[T](
+        self, path: str, parse: Callable[[Mapping[str, Any]], T], missing: T | None = None
+    ) -> Known[T] | Unknown:
         """GET and parse an API path, at most once per tick. If `missing` is given, return it for a 404."""
         return self._cached((path, ""), lambda: parse(self._kube.get(path, deadline=self._deadline)), missing)
 
-    def read_object(
+    def read_object[T](
         self, path: str, parse: Callable[[Mapping[str, Any]], T], if_denied: T | None = None
     ) -> Known[T] | Unknown:
         """GET an object at most once per tick, and parse it. A 403 gives `if_denied`, or names the missing rule."""
@@ -184,21 +185,21 @@ class TickReader:
         self._problems[reason] = None
         return Unknown(f"{SYSTEM}: {reason}")
 
-    def _cached(self, key: _ReadKey, fetch: Callable[[], T], missing: T | None = None) -> Known[T] | Unknown:
+    def _cached[T](self, key: _ReadKey, fetch: Callable[[], T], missing: T | None = None) -> Known[T] | Unknown:
         """Return the cached result for `key` as a reading."""
         answer = self._result(key, fetch)
         if isinstance(answer, NotFound) and missing is not None:
             return Known(missing)
         return self.report_unknown(answer.message) if isinstance(answer, DependencyError) else Known(answer)
 
-    def _result(self, key: _ReadKey, fetch: Callable[[], T]) -> T | DependencyError:
+    def _result[T](self, key: _ReadKey, fetch: Callable[[], T]) -> T | DependencyError:
         """Return the cached result or error for `key`, calling `fetch` on first use unless the server is down."""
         if key not in self._results:
             group = _api_group(key[0])
             self._results[key] = self._down or self._down_groups.get(group) or self._attempt(fetch, group)
         return cast("T | DependencyError", self._results[key])
 
-    def _attempt(self, fetch: Callable[[], T], group: str) -> T | DependencyError:
+    def _attempt[T](self, fetch: Callable[[], T], group: str) -> T | DependencyError:
         """Call `fetch` if the deadline has not passed, and return its result or the error."""
         if self._deadline.expired():
             self._down = TimedOut(SYSTEM, "no time left in the tick")

@@ -13,7 +13,7 @@ from email.utils import parsedate_to_datetime
 from functools import cached_property
 from io import BytesIO
 from traceback import clear_frames
-from typing import Any, TypeVar
+from typing import Any
 
 import requests
 from prometheus_api_client import PrometheusConnect
@@ -52,8 +52,6 @@ NOCACHE_RETRY_SECONDS = 3600.0
 _PARSE_LOCK = threading.Lock()
 """Serializes response parsing across servers, which bounds peak memory."""
 _LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
-A = TypeVar("A")
-R = TypeVar("R")
 _PROMQL_ANNOTATION = re.compile(r"PromQL (info|warning):|\d+ more warning annotations omitted$")
 """Matches a warning that does not mean missing data: a remark on the query, such as a counter name without `_total`,
 or the count with which Prometheus 3 ends a list of more than ten."""
@@ -132,7 +130,8 @@ class _Session(requests.Session):
         self.last_response = None
         with _parse_lock_released():
             # Following a redirect could leak credentials, and usually leads to a login page.
-            self.last_response = super().request(*args, **options | {"allow_redirects": False})
+            options["allow_redirects"] = False
+            self.last_response = super().request(*args, **options)
         return self.last_response
 
 
@@ -209,7 +208,7 @@ class PrometheusServer:
         """Run an instant query at Unix time `at`. A scalar result is returned as one series without labels."""
         return self.read(query, at, deadline, lambda labels: labels)
 
-    def read(self, query: str, at: float, deadline: Deadline, convert: Callable[[Labels], R]) -> QueryResult[R]:
+    def read[R](self, query: str, at: float, deadline: Deadline, convert: Callable[[Labels], R]) -> QueryResult[R]:
         """Run an instant query at Unix time `at`, converting each series' labels with `convert`."""
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
 
@@ -261,7 +260,7 @@ class PrometheusServer:
         """Close the connections."""
         self._client.close()
 
-    def _evaluate(self, query_once: Callable[[Mapping[str, str], float], A], seconds: float) -> A:
+    def _evaluate[A](self, query_once: Callable[[Mapping[str, str], float], A], seconds: float) -> A:
         """Run an instant or range query, with `nocache` unless the store rejects that parameter.
 
         Without `nocache`, VictoriaMetrics returns data that is 30 s old, and behind a proxy it cannot be recognised.
@@ -290,7 +289,7 @@ class PrometheusServer:
         self._omit_nocache_until = self.clock.monotonic() + NOCACHE_RETRY_SECONDS
         return result
 
-    def _call_with_limits(self, call: Callable[[], A], seconds: float) -> A:
+    def _call_with_limits[A](self, call: Callable[[], A], seconds: float) -> A:
         """Run a client call under the time and size limits, translating any failure into a `DependencyError`."""
         with _PARSE_LOCK, CallLimits(seconds, BODY_MAX_BYTES, self.clock) as limits:
             try:
@@ -304,7 +303,7 @@ class PrometheusServer:
             finally:
                 self._session.last_response = None
 
-    def _parse_instant_result(
+    def _parse_instant_result[R](
         self, convert: Callable[[Labels], R], result: Any, document: Mapping[str, Any]
     ) -> QueryResult[R]:
         """Convert a scalar or vector result, with the server's partial-data warnings, into a query result."""
@@ -394,7 +393,7 @@ class PrometheusServer:
         return error_type(SYSTEM, f"{self.url}: {message}")
 
 
-def require_complete(result: QueryResult[R]) -> QueryResult[R]:
+def require_complete[R](result: QueryResult[R]) -> QueryResult[R]:
     """Return the result of an instant query, or raise `PartialAnswer` if the store warned that data is missing."""
     _reject_partial(result.warnings)
     return result
@@ -421,7 +420,7 @@ def _parse_retry_after(header: str, now: float) -> float:
         return float(header)
     try:
         return max(0.0, parsedate_to_datetime(header).replace(tzinfo=UTC).timestamp() - now)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, DependencyError, Rejected, Throttled, TimedOut, Unreachable, drop_frames
@@ -20,7 +19,6 @@ from trimtab_controller.observe.prometheus.series_matching import (
     label_reader,
 )
 
-A = TypeVar("A")
 MAX_CONSECUTIVE_FAILURES = 2
 """Failures in a row after which the server counts as down for the tick. With 1, one slow query would block all."""
 
@@ -176,14 +174,14 @@ class QueryRunner:
         attempted = self.down is None
         try:
             result = self.rows(batch)
-        except (Unreachable, TimedOut):
+        except Unreachable, TimedOut:
             if attempted:
                 self.state.failed[batch.query] = self.at
             raise
         self.state.failed.pop(batch.query, None)
         return result
 
-    def _guarded_call(self, call: Callable[[], A]) -> A:
+    def _guarded_call[A](self, call: Callable[[], A]) -> A:
         """Call the server unless it is marked down or the deadline has passed, and mark it down on repeated
         failures.
         """

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 Labels = Mapping[str, str]
-R = TypeVar("R")
 
 
 @dataclass(slots=True)
-class Series(Generic[R]):
+class Series[R]:
     """One element of an instant vector. `value` may be NaN or infinite."""
 
     labels: R
@@ -19,7 +18,7 @@ class Series(Generic[R]):
 
 
 @dataclass(frozen=True, slots=True)
-class QueryResult(Generic[R]):
+class QueryResult[R]:
     """The result of an instant query, as parallel sequences.
 
     Args:
@@ -35,10 +34,10 @@ class QueryResult(Generic[R]):
     @property
     def series(self) -> tuple[Series[R], ...]:
         """The result as one `Series` per element."""
-        return tuple(map(Series, self.labels, self.numbers))
+        return tuple(map(Series, self.labels, self.numbers, strict=False))
 
 
-def decode_vector(result: Any, convert: Callable[[Labels], R]) -> tuple[Sequence[R], Sequence[float]]:
+def decode_vector[R](result: Any, convert: Callable[[Labels], R]) -> tuple[Sequence[R], Sequence[float]]:
     """Return the converted label sets and the sample values of an instant vector.
 
     Raises:

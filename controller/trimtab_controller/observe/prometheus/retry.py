@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from math import inf
-from typing import TypeVar
 
 from trimtab._clock import Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, DependencyError, Rejected, Throttled, TimedOut, Unreachable, drop_frames
 from trimtab_common.settings import Settings
 from trimtab_controller.observe.prometheus.client import SYSTEM, PartialAnswer, PrometheusServer
-
-A = TypeVar("A")
 
 MIN_TIMEOUT_SECONDS = 30.0
 """The least time allowed for one query. Stores that read object storage need seconds even for a small one."""
@@ -56,7 +53,7 @@ class Retrier:
         self._on_retry = on_retry
         self._has_answered = False
 
-    def call(
+    def call[A](
         self,
         request: Callable[[Deadline], A],
         shrink: Callable[[], bool] = lambda: False,
@@ -97,7 +94,7 @@ class Retrier:
                 self._pause(error, 2.0**pauses)
                 pauses += 1
 
-    def _send(self, request: Callable[[Deadline], A]) -> A:
+    def _send[A](self, request: Callable[[Deadline], A]) -> A:
         """Make a request once, or twice if the credentials were refused, since their file may have been rotated."""
         if self.down is None and self._deadline.expired():
             self.down = TimedOut(SYSTEM, f"{self.server.url}: the time for reading history is used up")

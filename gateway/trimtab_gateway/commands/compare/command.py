@@ -90,7 +90,7 @@ async def _compare(arguments: argparse.Namespace, plan: Plan | None, folder: Pat
         with closing(PrivateGateway(_list_serve_arguments(arguments), folder)) as gateway:
             await gateway.wait_for_url()
             _announce(arguments, plan)
-            await asyncio.gather(*map(Server.try_requests, servers, plan.trials))
+            await asyncio.gather(*map(Server.try_requests, servers, plan.trials, strict=False))
             try:
                 async with asyncio.timeout(arguments.duration + 2 * timeout_seconds):
                     await _measure(arguments, plan, gateway, servers, session)

@@ -30,7 +30,7 @@ def measure_difference(first: Any, second: Any) -> float:
     if isinstance(first, list) and isinstance(second, list) and len(first) == len(second):
         if all(map(_is_number, first + second)):
             return _measure_vectors(first, second)
-        return max(map(measure_difference, first, second))
+        return max(map(measure_difference, first, second, strict=False))
     return MISMATCH
 
 
@@ -51,7 +51,7 @@ def _decode_embedding(output: Any) -> Any:
     try:
         data = base64.b64decode(output["embedding"], validate=True)
         return output | {"embedding": list(struct.unpack(f"<{len(data) // 4}f", data))}
-    except (LookupError, TypeError, ValueError, struct.error):
+    except LookupError, TypeError, ValueError, struct.error:
         return output
 
 

@@ -18,7 +18,7 @@ def format_report(rows: Sequence[Row]) -> str:
     table = [HEADINGS, *map(_format_cells, rows)]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     lines = ["Each cell is Trimtab / direct. The verdict is about Trimtab's mean latency."]
-    lines += ["  ".join(map(str.ljust, cells, widths)).rstrip() for cells in table]
+    lines += ["  ".join(map(str.ljust, cells, widths, strict=False)).rstrip() for cells in table]
     for row in rows:
         for side, summary in (("trimtab", row.trimtab), ("direct", row.direct)):
             if reasons := ", ".join(f"{reason} ({count})" for reason, count in summary.failure_reasons.items()):

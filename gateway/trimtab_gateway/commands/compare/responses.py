@@ -33,7 +33,7 @@ def look_up(value: Any, *path: str | int) -> Any:
     try:
         for step in path:
             value = value[step]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return None
     return value
 
@@ -42,7 +42,7 @@ def parse_json(data: bytes) -> Any:
     """Return parsed JSON, or None if it is invalid."""
     try:
         return json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

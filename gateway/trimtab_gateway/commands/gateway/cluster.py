@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from trimtab_common.errors import Denied, NotFound, Rejected
 from trimtab_common.kubernetes.client import SERVICE_ACCOUNT_TOKEN, KubeApi, resource_path
@@ -26,7 +26,6 @@ PICKER_SERVICE = "trimtab-gateway"
 RETRY_SECONDS = (1.0, 2.0, 4.0, 8.0)
 """The pauses after consecutive failures. They grow to spare an API server that is recovering."""
 
-T = TypeVar("T")
 
 log = logging.getLogger("gateway")
 
@@ -59,7 +58,7 @@ class Cluster:
                 stack.callback(self._reflect("inferencepools", name, _parse_own_pool, pools, INFERENCE_API).stop)
             yield
 
-    def _reflect(
+    def _reflect[T](
         self,
         plural: str,
         namespace: str,
@@ -96,7 +95,7 @@ def find_cluster(settings: Settings) -> Cluster | None:
     return None
 
 
-class _MirrorUpdater(Generic[T]):
+class _MirrorUpdater[T]:
     """Parses a collection's objects in the thread that watches it, and passes them to a mirror in the event loop.
 
     Args:
@@ -144,7 +143,7 @@ class _MirrorUpdater(Generic[T]):
         """Parse an object. A malformed one is left out, because it may be another team's."""
         try:
             return self._parse(raw)
-        except (Rejected, ValueError):
+        except Rejected, ValueError:
             return None
 
     def _call(self, method: Callable[..., None], *arguments: object) -> None:

@@ -90,7 +90,7 @@ def to_number(value: Any, limit: float) -> float | None:
     """Return a value as a number from 0 to `limit`; None if it is anything else."""
     try:
         number = float(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
     return number if 0.0 <= number <= limit else None
 
@@ -103,7 +103,7 @@ def to_size(value: object) -> int:
 def _read_json(page: bytes) -> object:
     try:
         return json.loads(page)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -245,7 +245,7 @@ async def _read_json(request: web.Request) -> Any:
     try:
         async with asyncio.timeout(STALL_SECONDS):
             return await request.json()
-    except (ValueError, LookupError, RecursionError):
+    except ValueError, LookupError, RecursionError:
         return None
     except TimeoutError:
         raise stalled() from None

@@ -69,7 +69,7 @@ def parse_file_options(form: dict[str, str], keep_seconds: float) -> int | None:
             raise invalid("Give either expires_after or expires_after[seconds].")
         try:
             expiry = json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             expiry = text
     return _parse_expiry("expires_after", expiry, keep_seconds)
 

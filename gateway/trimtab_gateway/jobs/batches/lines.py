@@ -68,7 +68,7 @@ def parse_object(text: str) -> dict[str, Any]:
         raise BadLine("invalid_json_line", "it is not UTF-8; save the file as UTF-8.") from None
     except json.JSONDecodeError as error:
         raise BadLine("invalid_json_line", f"invalid JSON at column {error.colno}: {error.msg}.") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise BadLine("invalid_json_line", "its JSON is nested too deeply, or has too long a number.") from None
     if not isinstance(fields, dict):
         raise BadLine("invalid_json_line", "expected one JSON object with custom_id, method, url and body.")

@@ -258,7 +258,7 @@ class Forwarder:
             return _Run(sent_at, Outcome(Kind.BUSY, str(error)))
         except aiohttp.ClientResponseError:
             return _Run(sent_at, Outcome(Kind.FINAL, "the server's response headers are malformed or too large"))
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return _Run(sent_at, Outcome(Kind.NO_SERVER, "the connection to Envoy failed"))
         presence = self._services.presence(self._policy, lane.model)
         outcome = classify(reply, capacity, presence, has_final_errors=self._options.has_final_errors)

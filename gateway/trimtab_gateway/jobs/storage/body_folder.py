@@ -67,7 +67,8 @@ class BodyFolder:
     async def _identify_database(self) -> str:
         """Return the id of Redis's data."""
         key = self._database.key("database_id")
-        self._database_id = (await self._database.redis.eval(_READ_DATABASE_ID, 1, key, secrets.token_hex(4))).decode()
+        stored_id: bytes = await self._database.redis.eval(_READ_DATABASE_ID, 1, key, secrets.token_hex(4))
+        self._database_id = stored_id.decode()
         return self._database_id
 
     async def join(self) -> list[str] | None:

@@ -71,7 +71,7 @@ class Webhooks:
         is_new = await self._storage.redis.set(key, subscription, nx=True, ex=SUBSCRIPTION_SECONDS)
         try:
             yield
-        except (IdReused, QueueFull, ApiError):
+        except IdReused, QueueFull, ApiError:
             if is_new:
                 await self._storage.redis.delete(key)
             raise

@@ -96,7 +96,7 @@ def find_predecessor(control_name: str) -> Predecessor | None:
             offer = channel.receive_blocking(REPLY_SECONDS)
         except ConnectionError:
             return None
-        except (TimeoutError, BlockingIOError):
+        except TimeoutError, BlockingIOError:
             raise HandoverError(f"the running gateway did not answer within {REPLY_SECONDS:g} s") from None
         if offer is None:
             return None

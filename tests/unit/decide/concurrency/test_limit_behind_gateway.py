@@ -31,7 +31,7 @@ def run(ticks, *, per_instance, most_in_flight=(7, 7), exponent=1.3, window_shar
     plans = []
     for tick in range(ticks):
         shares = (ceil(limit / 2), limit // 2)
-        loads = list(map(min, shares, most_in_flight))
+        loads = list(map(min, shares, most_in_flight, strict=False))
         latencies = [0.5 * max(load / SLOTS, 1.0) ** exponent for load in loads]
         rates = [load / seconds for load, seconds in zip(loads, latencies, strict=True)]
         filled = window_shares[tick] if tick < len(window_shares) else 1.0

@@ -34,7 +34,7 @@ class Machine:
         self._programs = folder / "bin"
         self._log = folder / "calls"
         (self.clone / "hack").mkdir(parents=True)
-        for name in ("Makefile", "hack/tools.sh"):
+        for name in (".python-version", "Makefile", "hack/choose-python.sh", "hack/pythons.sh", "hack/tools.sh"):
             shutil.copy(ROOT / name, self.clone / name)
         self._programs.mkdir()
         for name in BASE_PROGRAMS:
@@ -48,7 +48,7 @@ class Machine:
 
     def run(self, *command):
         self._log.write_text("")
-        env = {"PATH": str(self._programs)}
+        env = {"PATH": str(self._programs), "HOME": str(self.clone.parent)}
         result = subprocess.run(
             command, cwd=self.clone, env=env, capture_output=True, text=True, timeout=PATIENCE_SECONDS, check=False
         )
@@ -130,6 +130,6 @@ def test_make_names_all_missing_prerequisites_before_any_download(machine, targe
 def test_user_without_an_installer_is_told_which_programs_to_install(machine):
     result = machine.run("make", "test")
     assert result.returncode != 0
-    for missing in ("Python 3.11", "promtool", "a C compiler", "prometheus redis-server (or micromamba"):
+    for missing in ("Python 3.14", "promtool", "a C compiler", "prometheus redis-server (or micromamba"):
         assert f"  - {missing}" in result.stderr
     assert "apt-get" not in result.stderr

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TypeVar
 
 from trimtab_controller.decide.replicas.plan.concurrency_target import current_requests_target
 from trimtab_controller.decide.replicas.plan.guards import MAX, MIN
@@ -13,10 +12,8 @@ from trimtab_controller.model.replicas_state import HpaRecord
 from trimtab_controller.model.snapshot import HpaView, Known
 from trimtab_controller.scaler.ownership import taken_by
 
-Record = TypeVar("Record", bound=HpaRecord)
 
-
-def track_hpa(view: ServiceView, state: Record) -> Record:
+def track_hpa[Record: HpaRecord](view: ServiceView, state: Record) -> Record:
     """Record the HPA's bounds and requests target, and when each last changed."""
     if view.service.hpa == Known(None):  # a future HPA is a new object, whose cooldowns start again
         return replace(state, hpa_min=None, hpa_max=None, hpa_seen_at=None, min_changed_at=None, max_changed_at=None)

@@ -68,7 +68,7 @@ def _trailing_max(rates: Sequence[float], minutes: int) -> list[float]:
     covered = 1
     while covered < minutes:  # doubles the window in each pass
         shift = min(covered, minutes - covered)
-        peaks[shift:] = map(max, peaks[shift:], peaks)
+        peaks[shift:] = map(max, peaks[shift:], peaks, strict=False)
         covered += shift
     return peaks
 
@@ -78,7 +78,7 @@ def _shortfalls(rates: Sequence[float], peaks: Sequence[float], lag: int) -> lis
 
     A replica is ready if it was wanted `lag` minutes earlier, and still is. The first minutes count as served.
     """
-    capacities = (CAPACITY_MARGIN * peak for peak in map(min, peaks, peaks[lag:]))
+    capacities = (CAPACITY_MARGIN * peak for peak in map(min, peaks, peaks[lag:], strict=False))
     minutes = zip(rates[lag + 1 :], capacities, strict=False)
     return [0.0] * min(lag + 1, len(rates)) + [rate and (rate / ready if ready else inf) for rate, ready in minutes]
 
