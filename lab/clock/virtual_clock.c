@@ -2,6 +2,7 @@
    The monotonic clock stays real, so the server's event loop keeps running. */
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <semaphore.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -11,6 +12,8 @@
 #include <unistd.h>
 
 static const volatile int64_t *epoch_microseconds;
+
+static int64_t to_nanoseconds(struct timespec time) { return time.tv_sec * 1000000000 + time.tv_nsec; }
 
 [[gnu::constructor]] static void map_clock_file() {
     const char *path = getenv("VIRTUAL_CLOCK_FILE");
@@ -37,6 +40,15 @@ int gettimeofday(struct timeval *restrict now, void *restrict) {
     now->tv_sec = precise.tv_sec;
     now->tv_usec = precise.tv_nsec / 1000;
     return 0;
+}
+
+/* Some builds of Python wait for a lock until a wall-clock time, which the kernel would compare with the real clock. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict deadline) {
+    struct timespec wall, monotonic;
+    clock_gettime(CLOCK_REALTIME, &wall);
+    clock_gettime(CLOCK_MONOTONIC, &monotonic);
+    int64_t due = to_nanoseconds(monotonic) + to_nanoseconds(*deadline) - to_nanoseconds(wall);
+    return sem_clockwait(semaphore, CLOCK_MONOTONIC, &(struct timespec){due / 1000000000, due % 1000000000});
 }
 
 time_t time(time_t *seconds) {

@@ -9,10 +9,10 @@ import shutil
 import subprocess
 import threading
 import time
-import urllib.request
 
 import pytest
 import redis
+import requests
 from support import past
 from support.eventually import PATIENCE_SECONDS
 from support.refusing import refusing_socket
@@ -155,7 +155,7 @@ def backfilled_prometheus(tmp_path_factory):
             )
             stack.enter_context(process("prometheus", *flags, cwd=folder))
             url = f"http://127.0.0.1:{port}"
-            wait_until(lambda: urllib.request.urlopen(f"{url}/-/ready", timeout=2).status == 200)
+            wait_until(lambda: requests.get(f"{url}/-/ready", timeout=2).ok)
             return url
 
         yield start

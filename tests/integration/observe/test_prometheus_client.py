@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import gzip
-import ipaddress
 import json
 import socket
 import ssl
@@ -13,12 +11,9 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import NameOID
 from support.eventually import PATIENCE_SECONDS, eventually
 
+from lab.cluster.certificates import Authority
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, NotFound, Rejected, Throttled, TimedOut, Unreachable
 from trimtab_common.policy.presets import load_preset
@@ -219,37 +214,14 @@ def test_a_password_in_the_url_is_used_and_never_shown(serve):
     assert server.requests[0][1]["Authorization"] == "Basic YW5uOmh1bnRlcjI="
 
 
-def certificate(folder, name, issuer=None):
-    key = ec.generate_private_key(ec.SECP256R1())
-    now = dt.datetime.now(dt.UTC)
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    issued = (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(issuer[0].subject if issuer else subject)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - dt.timedelta(hours=1))
-        .not_valid_after(now + dt.timedelta(hours=1))
-        .add_extension(x509.BasicConstraints(ca=issuer is None, path_length=None), critical=True)
-        .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]), critical=False)
-        .sign(issuer[1] if issuer else key, hashes.SHA256())
-    )
-    (folder / f"{name}.pem").write_bytes(issued.public_bytes(serialization.Encoding.PEM))
-    (folder / f"{name}.key").write_bytes(
-        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    )
-    return issued, key
-
-
 @pytest.fixture
 def tls(serve, tmp_path):
-    ca = certificate(tmp_path, "ca")
-    certificate(tmp_path, "server", ca)
-    certificate(tmp_path, "client", ca)
+    ca = Authority.create(tmp_path, "ca")
+    ca.issue("server", "server", hosts=("127.0.0.1",))
+    ca.issue("client", "client")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(tmp_path / "server.pem", tmp_path / "server.key")
-    context.load_verify_locations(tmp_path / "ca.pem")
+    context.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
+    context.load_verify_locations(tmp_path / "ca.crt")
     context.verify_mode = ssl.CERT_REQUIRED
     return serve(lambda h: h.reply(EMPTY), context), tmp_path
 
@@ -258,8 +230,8 @@ def test_tls_with_a_ca_and_a_client_certificate(tls):
     server, folder = tls
     answer = ask(
         server.url,
-        prometheus_ca_file=str(folder / "ca.pem"),
-        prometheus_cert_file=str(folder / "client.pem"),
+        prometheus_ca_file=str(folder / "ca.crt"),
+        prometheus_cert_file=str(folder / "client.crt"),
         prometheus_key_file=str(folder / "client.key"),
     )
     assert answer.series == ()

@@ -99,7 +99,8 @@ def test_each_store_is_queried_in_its_own_dialect(prometheus_with_servers, serve
             ) as answer:
                 handler.reply(answer.read())
         except urllib.error.HTTPError as error:
-            handler.reply(error.read(), error.code)
+            with error:
+                handler.reply(error.read(), error.code)
 
     (tmp_path / "token").write_text("entra")
     server = serve(behave)

@@ -354,8 +354,9 @@ def test_tick_history_is_bounded_and_removed_with_its_policy(history, url):
     assert past["instances"]["web-b"]["latency"][-1] == 0.2
     history.keep([])
     assert ask(f"{url}/services")["services"] == []
-    with pytest.raises(urllib.error.HTTPError, match="404"):
+    with pytest.raises(urllib.error.HTTPError, match="404") as missing:
         ask(f"{url}/services/{KEY}")
+    missing.value.close()
 
 
 def test_schedules_of_the_next_day_are_shown(history, url):
