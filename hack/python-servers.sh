@@ -11,7 +11,8 @@ target=${XDG_CACHE_HOME:-$HOME/.cache}/trimtab/python-servers
 
 choose_interpreter() { # NAME
     case $1 in
-    vllm | sglang) "$here/choose-python.sh" 3.13 ;; # SGLang has no wheel for 3.14, and shares vLLM's PyTorch
+    # MLServer refuses any later Python. SGLang has no wheel for 3.14, and shares vLLM's PyTorch.
+    kserve | sglang | vllm) "$here/choose-python.sh" 3.12 ;;
     *) echo "$python" ;;
     esac
 }

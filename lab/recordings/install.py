@@ -11,6 +11,9 @@ from lab.process import LabError
 from lab.real_servers.install import CACHE, TIMEOUT_SECONDS, run_installer
 
 _ENVIRONMENTS = CACHE / "python-servers"
+_CHOOSE_PYTHON = Path(__file__).parents[2] / "hack" / "choose-python.sh"
+_SERVER_PYTHON = "3.12"
+"""The recorded releases are pinned, and older than the project's Python."""
 
 
 class Installation(NamedTuple):
@@ -31,7 +34,8 @@ def install_pinned(environment: str, package: str, pins: tuple[str, ...]) -> Ins
     folder = _ENVIRONMENTS / f"recorded-{environment}"
     marker = folder / "installed.txt"
     if not marker.exists() or tuple(marker.read_text().split()) != pins:
-        _run(sys.executable, "-m", "venv", "--without-pip", folder)
+        python = _run(_CHOOSE_PYTHON, _SERVER_PYTHON).strip()
+        _run(python, "-m", "venv", "--clear", "--without-pip", folder)
         _run(sys.executable, "-m", "pip", "--python", folder, "install", "--quiet", "--only-binary=:all:", *pins)
         marker.write_text("\n".join(pins))
     return _describe(folder, package)
