@@ -35,10 +35,11 @@ def build_images(options: Options) -> None:
         _export("localhost/sandbox:e2e", "sandbox")
         _export(PYTHON_IMAGE, "python")
         if options.scenarios or options.demand or options.blocking or options.bare:
-            _export("localhost/envoy:e2e", "envoy", name=_envoy_image_name())
+            _export("localhost/envoy:e2e", "envoy", name=_envoy_image_name(SOURCE))
         if options.has_upgrade:
             _build(PREVIOUS_IMAGE, PREVIOUS_SOURCE)
             _export(PREVIOUS_IMAGE, "previous")
+            _export("localhost/envoy:e2e", "previous-envoy", name=_envoy_image_name(PREVIOUS_SOURCE))
         if options.has_fastapi_model:
             _build(MODEL_IMAGE, PACKAGE / "model")
             _export(MODEL_IMAGE, "model")
@@ -88,9 +89,9 @@ def _ca_bundle() -> str:
     return os.environ.get("PIP_CERT") or ssl.get_default_verify_paths().cafile or "/etc/ssl/certs/ca-certificates.crt"
 
 
-def _envoy_image_name() -> str:
-    """Return the image that the manifests under test name, so that they install unchanged."""
-    documents = yaml.safe_load_all((SOURCE / "manifests/components/gateway/deployment.yaml").read_text())
+def _envoy_image_name(source: Path) -> str:
+    """Return the image that a source tree's manifests name, so that they install unchanged."""
+    documents = yaml.safe_load_all((source / "manifests/components/gateway/deployment.yaml").read_text())
     deployment = next(document for document in documents if document["kind"] == "Deployment")
     containers = deployment["spec"]["template"]["spec"]["containers"]
     return next(str(container["image"]) for container in containers if container["name"] == "envoy")
