@@ -1,7 +1,5 @@
 """Control a headless Chromium, for screenshots and for the tests of the documentation site."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

@@ -4,8 +4,6 @@ The count covers headings, prose and tables in `docs/*.md`. It leaves out genera
 and tokens without a letter or digit, such as a table's bars. The second column is `wc -w` of the same pages.
 """
 
-from __future__ import annotations
-
 import re
 
 from hack.reference.pages import DOCS, GENERATORS

@@ -1,7 +1,5 @@
 """Example services for the dashboard's screenshots: synthetic metrics, run through the controller's `decide`."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 .venv/bin/python hack/dashboard_screenshots.py FOLDER    # every page at 360 and 1280 px, for review
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 from pathlib import Path

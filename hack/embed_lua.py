@@ -1,7 +1,5 @@
 """Copy the Lua filters in gateway/lua into envoy.yaml, which must work as a single file. `--check` only compares."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

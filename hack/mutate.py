@@ -3,8 +3,6 @@
 It works on a copy of the files that Git tracks, so the work tree stays usable meanwhile.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import json

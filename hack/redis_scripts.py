@@ -3,8 +3,6 @@
 Redis has no imports, and clients in other languages load next.lua as one file, so the assembled script is committed.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Everything listens on `OWN_ADDRESS`. A packet to a test host enters a TUN device
 swapped, unless it is lost. The namespace has no route to anything else.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

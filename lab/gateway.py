@@ -1,7 +1,5 @@
 """Run `trimtab gateway` and a real Envoy with the shipped configuration, on free loopback ports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 `lab.process` runs this file as a script, once per parent process. It keeps its imports minimal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

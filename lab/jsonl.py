@@ -1,7 +1,5 @@
 """Read the JSON Lines output of a running process."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Read the commands that a page of the manual tells its reader to type."""
 
-from __future__ import annotations
-
 import re
 
 BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)

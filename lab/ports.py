@@ -1,7 +1,5 @@
 """Ports on loopback, reserved so that no other program takes one before its server starts, or while it restarts."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

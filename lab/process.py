@@ -4,8 +4,6 @@ Each child leads its own process group, so Ctrl-C reaches only the parent, which
 (`lab.guard`) kills the groups if the parent dies without stopping them, even by SIGKILL.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import http.client

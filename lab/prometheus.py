@@ -1,7 +1,5 @@
 """A real Prometheus on a free loopback port, whose targets change at run time."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A real Redis on a free loopback port."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Run `trimtab serve` on a free loopback port."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import suppress

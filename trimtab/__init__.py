@@ -1,7 +1,5 @@
 """Trimtab's client library: a load balancer and a request queue for model servers. It depends only on redis-py."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """A Hatch hook that links both distributions to the project's URL. Only this folder is in both of their sdists."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 import runpy

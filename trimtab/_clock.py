@@ -3,8 +3,6 @@
 Code that reads the time, waits or sets a timer takes a `Clock`, so that a test can pass in a virtual one.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

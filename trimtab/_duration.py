@@ -1,7 +1,5 @@
 """Parse durations such as `500ms`, `1h30m` and `2 hours`, for policies, flags, headers and the queue."""
 
-from __future__ import annotations
-
 import re
 
 _UNIT_NAMES = {

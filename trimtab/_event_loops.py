@@ -1,7 +1,5 @@
 """Per-event-loop resources. An asyncio connection is bound to one loop, but a program may run many in turn."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable

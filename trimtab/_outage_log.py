@@ -3,8 +3,6 @@
 There are no locks, because a fork could inherit one that is held. A race between threads only repeats a line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

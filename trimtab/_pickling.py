@@ -1,7 +1,5 @@
 """Pickling for objects with threads and connections, which are constructed again in the receiving process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Self

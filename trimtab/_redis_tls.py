@@ -4,8 +4,6 @@ Certificates usually list host names only. Such a node must present a certificat
 user's URL or for its own address. Every attempt is a full handshake with redis-py's normal verification.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import ssl

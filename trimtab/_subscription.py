@@ -5,8 +5,6 @@ idle subscription repeats its SUBSCRIBE as a health check. Unlike PING, that nee
 the same reply in RESP2 and RESP3.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -1,7 +1,5 @@
 """One thread that waits for all of a process's timers. Nearly all are deadlines, and are cancelled before they fire."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

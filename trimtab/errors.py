@@ -17,8 +17,6 @@
 Invalid arguments raise ValueError or TypeError. All exceptions can be pickled, so they cross process pools intact.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Draw the share of requests within the SLO against the load, as an SVG image."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean

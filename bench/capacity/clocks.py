@@ -1,7 +1,5 @@
 """The two clocks on which a fleet can run. Both count simulated seconds from their creation."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -5,8 +5,6 @@ The clock stops while a request is routed. Scrapes and health checks still time 
 Dynamo runs only as one instance, in front of servers without ranks.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import defaultdict

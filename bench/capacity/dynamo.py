@@ -3,8 +3,6 @@
 The service runs in this process, and gets each engine's KV events in vLLM's format over ZeroMQ on loopback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Send a workload through real routers to simulated servers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

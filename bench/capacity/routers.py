@@ -3,8 +3,6 @@
 Each router starts with its defaults, except that its timers are divided by the speedup of the simulated clock.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

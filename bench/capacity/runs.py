@@ -1,7 +1,5 @@
 """Measure single runs in worker processes, and keep each result as a JSON file."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

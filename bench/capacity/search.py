@@ -1,7 +1,5 @@
 """Pick a router's best setting for a workload, and find its capacity with few runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The benchmark's simulated model servers, with every route that one of the routers needs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The settings in which each router is tried, and how to start it in one of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

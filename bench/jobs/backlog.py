@@ -5,8 +5,6 @@ or two on a server that batches.
 An interactive request's wait is the time until a server starts it, in job durations: 1 is a job that has just begun.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import tempfile

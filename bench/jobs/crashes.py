@@ -5,8 +5,6 @@ during the kills, with an Idempotency-Key, and repeated until they get a 202. In
 are padded, so that the private Redis stores them as files.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -4,8 +4,6 @@ Twice as many callers as slots send jobs of 20 to 400 ms in a closed loop, each 
 Several gateways share a Redis. The slots' utilisation shows what the exactness costs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import tempfile

@@ -1,7 +1,5 @@
 """Play random scenes in real time through `serve`, beside HAProxy with `maxconn 1`. Each starts with empty servers."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from contextlib import AsyncExitStack

@@ -6,8 +6,6 @@ The combine-* workloads measure `serve --combine` beside nginx and HAProxy.
 Servers and models are installed on first use. Ctrl-C prints the summary of the finished runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Divide one core's time among servers, and measure what each uses."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """One fleet for each kind of server: how to install it, start it, and read its counters."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from abc import ABC, abstractmethod

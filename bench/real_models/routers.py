@@ -1,7 +1,5 @@
 """Start each router on loopback."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Measure one run: a workload's seed through a newly started router."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Pool runs over their seeds, and check Trimtab's limits against nginx."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import sqrt

@@ -1,7 +1,5 @@
 """Play a seed's requests against a URL, with the generator and client of `trimtab compare`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The workloads: their servers, traffic, routers and limits."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from bench.real_models.fleets import MODEL, OLLAMA_MODELS, Fleet, LlamaCppFleet, MiniLmFleet, OllamaFleet, VllmFleet

@@ -4,8 +4,6 @@ Of the requests, a third open a new connection, a third use keep-alive, and a th
 a body that is stored as a file. No client retries, or checks whether its connection has been closed.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

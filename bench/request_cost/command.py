@@ -6,8 +6,6 @@ a whole core. Redis's own CPU time does not count, nor does the tokenization tha
 The added latency is relative to calling a server directly, and the memory is resident after the last round.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 It has a process of its own, so that its CPU time includes all its threads and nothing else.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Healthy vLLM services under steady load: their policies, their Kubernetes objects and their series."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence

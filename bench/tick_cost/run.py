@@ -4,8 +4,6 @@ Each number of policies has its own controller. They take turns, so that a busy 
 Two more controllers run the same few policies, one of them in a namespace that is crowded with unrelated pods.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

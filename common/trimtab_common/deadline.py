@@ -1,7 +1,5 @@
 """Deadlines from which calls derive their timeouts, and a background runner for calls that may hang regardless."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Turn the bytes of a user's file into text: UTF-8, unless a byte order mark says UTF-16, as PowerShell writes it."""
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The address at which clients reach an instance or a pod, and whether they may be sent there. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from sys import intern

@@ -16,8 +16,6 @@
 Any other exception is a bug: the loop logs its traceback, changes nothing, and continues.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from traceback import clear_frames
 

@@ -4,8 +4,6 @@ urllib3's timeouts restart with each read, so they never end a response that tri
 refused, because they could expand beyond the available memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

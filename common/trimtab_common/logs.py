@@ -1,7 +1,5 @@
 """Logging setup: JSON lines or console text, for both structlog and standard library loggers."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import TextIO

@@ -1,7 +1,5 @@
 """Locate the Kubernetes manifests and Envoy's configuration that ship with Trimtab."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from trimtab_common.errors import ConfigError

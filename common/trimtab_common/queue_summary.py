@@ -1,7 +1,5 @@
 """A request queue's figures, as `trimtab queue` and both dashboards show them. It has no clock and does no I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass

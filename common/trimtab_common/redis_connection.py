@@ -1,7 +1,5 @@
 """Connections to Redis from the settings: topology, timeouts, credentials and TLS."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ One set of functions handles all of them, using an HPA's field names and transla
 needs an entry here, and RBAC in `manifests/`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

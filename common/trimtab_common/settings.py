@@ -4,8 +4,6 @@ Each setting has a flag and a TRIMTAB_* environment variable; the flag takes pre
 that they can be rotated.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Where `trimtab serve --jobs` keeps the data of its private Redis, and how to reach that Redis."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """Safe terminal output of untrusted text, with unprintable characters escaped as in JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """The report that each gateway keeps in `Keys.traffic`. A new field needs a default, and a new meaning a version."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field, fields
 from typing import Literal

@@ -1,7 +1,5 @@
 """The composition root: build the controller from its parts, run it, and stop it."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

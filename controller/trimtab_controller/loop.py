@@ -1,7 +1,5 @@
 """One tick: observe, decide, act, explain. Read this first."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 Only the pods are read again. Metrics are the last tick's, and the limit and the replica bounds wait for the next.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace

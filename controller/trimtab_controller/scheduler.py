@@ -4,8 +4,6 @@ By default it drops a job that starts a second late, waits a whole interval befo
 silently, and sleeps for hours after the wall clock is set back.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from datetime import UTC, timedelta

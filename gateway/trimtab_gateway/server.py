@@ -1,7 +1,5 @@
 """The `trimtab gateway` server: endpoint picker, endpoint discovery, access log and health check on one port."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001 - argparse has no public way to list a parser's arguments
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Iterator

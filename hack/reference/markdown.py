@@ -1,7 +1,5 @@
 """Helpers that turn help texts and docstrings into Markdown."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 

@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001 - prometheus-client has no public way to list the labels of a metric without series
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 

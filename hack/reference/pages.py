@@ -1,7 +1,5 @@
 """The generated pages of the manual."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from hack.reference.commands import commands_page

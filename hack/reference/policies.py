@@ -1,7 +1,5 @@
 """Generate the policy reference from the JSON Schema of each kind of document."""
 
-from __future__ import annotations
-
 import json
 import pkgutil
 from collections.abc import Iterator

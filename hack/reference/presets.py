@@ -1,7 +1,5 @@
 """Generate the list of presets from their files."""
 
-from __future__ import annotations
-
 from lab.recordings.load import State
 from lab.recordings.recording import load_recording
 from lab.recordings.servers import find_servers

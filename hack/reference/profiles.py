@@ -1,7 +1,5 @@
 """Generate the reference and the JSON Schema of server profiles."""
 
-from __future__ import annotations
-
 import json
 
 from hack.reference.markdown import paragraphs

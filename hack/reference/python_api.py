@@ -1,13 +1,12 @@
 """Generate the client library's reference from its signatures and docstrings."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import inspect
 import json
 import re
 import textwrap
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from importlib import import_module
 from typing import Any
@@ -61,7 +60,8 @@ def _class(name: str, cls: type) -> Iterator[str]:
     elif issubclass(cls, enum.Enum):
         yield _code("\n".join(f"{name}.{member.name} = {json.dumps(member.value)}" for member in cls))
     elif dataclasses.is_dataclass(cls):
-        fields = [f"    {field.name}: {field.type}" for field in dataclasses.fields(cls) if field.name[0] != "_"]
+        types = get_annotations(cls, format=Format.STRING)
+        fields = [f"    {field.name}: {types[field.name]}" for field in dataclasses.fields(cls) if field.name[0] != "_"]
         yield _code("\n".join([f"class {name}:", *fields]))
     elif inspect.isfunction(cls.__init__):
         yield _code(_signature(f"class {name}", cls.__init__, returns=False))
@@ -87,7 +87,7 @@ def _function(heading: str, name: str, function: Any) -> Iterator[str]:
 
 def _signature(start: str, function: Any, *, returns: bool = True) -> str:
     """Format a signature as it is written in the source, without `self` and private parameters."""
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     parts = []
     for parameter in signature.parameters.values():
         if parameter.name == "self" or parameter.name.startswith("_"):

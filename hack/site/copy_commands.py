@@ -1,7 +1,5 @@
 """An MkDocs hook that makes the copy button of a shell block copy only its commands, without prompts or output."""
 
-from __future__ import annotations
-
 import re
 from html import escape, unescape
 

@@ -4,8 +4,6 @@ The site must work without a network, so it includes each linked file under `rep
 anything else as plain text. Links are followed from those pages too.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An MkDocs hook that gives each cell its column's name, so that `site.css` can stack tables on a phone."""
 
-from __future__ import annotations
-
 import re
 from itertools import cycle
 

@@ -1,7 +1,5 @@
 """A minimal HTTP/1.1 client, so that the load generator uses less CPU than the system that it measures."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """An in-memory HTTP/2 client that drives the gateway's gRPC server and checks its responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """Calls a gateway's routes in many spellings with an application's key, with and without its picker."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

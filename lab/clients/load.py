@@ -1,7 +1,5 @@
 """Poisson arrivals in phases of constant load."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

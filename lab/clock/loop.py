@@ -1,7 +1,5 @@
 """An event loop in virtual time. Unlike the one in `lab.clock`, it has no threads or sockets, which makes it faster."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

@@ -10,8 +10,6 @@ has ended, so results do not depend on the speed of the machine. Any other threa
 waits with a timeout, it moves the time forward itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

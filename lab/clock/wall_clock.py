@@ -1,7 +1,5 @@
 """Sets the wall clock of other programs through a preloaded library. This needs Linux and a C compiler."""
 
-from __future__ import annotations
-
 import mmap
 import shutil
 import subprocess

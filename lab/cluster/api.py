@@ -3,8 +3,6 @@
 The lab does not reuse the controller's client, so that a bug in that client cannot hide itself in tests.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

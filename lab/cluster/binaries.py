@@ -1,7 +1,5 @@
 """Locate the control plane's binaries, or explain how to install them."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Certificates for one control plane: a CA for all clients, one for the front proxy, and a key that signs tokens."""
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 from dataclasses import dataclass

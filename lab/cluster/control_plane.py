@@ -6,8 +6,6 @@
 Everything listens on 127.0.0.1 on free ports, writes only below `folder`, and ends with this process, however it ends.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

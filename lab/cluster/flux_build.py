@@ -1,7 +1,5 @@
 """Model what Flux does to files before it applies them: the source artifact, and `postBuild` substitution."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Mapping

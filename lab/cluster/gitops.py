@@ -4,8 +4,6 @@ kubectl and helm are the real programs. Argo CD and Flux are not run: their clas
 controllers make for a sync or a reconciliation, under the same field managers.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import os

@@ -7,8 +7,6 @@ its children through PR_SET_PDEATHSIG. That signal is tied to the forking *threa
 single-threaded process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

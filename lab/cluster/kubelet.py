@@ -4,8 +4,6 @@ No container is started. Each pod gets an address of its own in 127.1.0.0/16, so
 there; without a hook nothing listens on it. It works against the real API server and against the emulator alike.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import itertools
 import logging

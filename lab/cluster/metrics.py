@@ -4,8 +4,6 @@ This is an HTTPS server on loopback behind the API server's aggregation layer. I
 certificate, because a client that connected directly could claim any identity.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import json

@@ -1,7 +1,5 @@
 """The base class of the real and the emulated control plane."""
 
-from __future__ import annotations
-
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Pod resource usage set by tests, and read by the metrics server and the emulator's HPA."""
 
-from __future__ import annotations
-
 import fnmatch
 import threading
 from collections.abc import Callable

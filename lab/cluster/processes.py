@@ -1,7 +1,5 @@
 """Start, inspect, signal and stop the control plane's processes through their supervisor."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

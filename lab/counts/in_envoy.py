@@ -1,7 +1,5 @@
 """Counts a request's messages to the picker and its new connections, from the statistics of a real `serve`'s Envoy."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from contextlib import ExitStack

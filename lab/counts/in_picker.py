@@ -4,8 +4,6 @@ Timers therefore fire equally often on any machine, and their work is included. 
 forwarder, but not the HTTP interface.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """The recorded counts for each request, and the comparison with them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

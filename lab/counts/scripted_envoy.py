@@ -1,7 +1,5 @@
 """Sends the picker the HTTP/2 frames of successful requests. The simulator's Envoy would leave out the gRPC server."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from collections import defaultdict

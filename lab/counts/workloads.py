@@ -1,7 +1,5 @@
 """The kinds of request whose cost is counted."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 

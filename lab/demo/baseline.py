@@ -1,7 +1,5 @@
 """The demo's baseline: Envoy's least-request load balancing, with outlier detection and the gateway's retries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The checks that decide the demo's verdict. None has a tolerance: being worse than Envoy in any phase fails."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable
 from dataclasses import dataclass

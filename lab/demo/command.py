@@ -1,7 +1,5 @@
 """The demo command: parse the flags, run the scenario, and print the summary."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Start the demo's components in order, and always stop them in reverse order."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

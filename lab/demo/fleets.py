@@ -1,7 +1,5 @@
 """Two identical fleets of simulated servers that follow one Deployment: each pod is a server in both."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Format the demo's figures. A missing figure is a dash."""
 
-from __future__ import annotations
-
 
 def format_seconds(seconds: float | None) -> str:
     """Format a latency in milliseconds or seconds."""

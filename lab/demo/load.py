@@ -4,8 +4,6 @@ It sends each request to all load balancers at once, in a process of its own so 
 JSON line with the start time, and then one `Outcome` for each request and load balancer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

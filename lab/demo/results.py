@@ -1,7 +1,5 @@
 """Collect the demo's results from the load generator, the servers' counters and the controller's log."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field

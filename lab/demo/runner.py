@@ -1,7 +1,5 @@
 """Run the demo's phases: start the load, inject the failure, and collect the results."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The demo's scenario: its phases, SLO, policy and Deployment."""
 
-from __future__ import annotations
-
 from lab.clients.load import Phase
 
 TRIMTAB = "Trimtab"

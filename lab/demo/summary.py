@@ -1,7 +1,5 @@
 """The demo's result, as text and as JSON: what was compared, the comparison table, and the verdict."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The demo's progress display: a few lines per phase and, on a terminal, a live table of the servers."""
 
-from __future__ import annotations
-
 import contextlib
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence

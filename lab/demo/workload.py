@@ -1,7 +1,5 @@
 """The demo's traffic: multi-turn conversations, each about its own document."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator, Sequence

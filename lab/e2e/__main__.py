@@ -1,7 +1,5 @@
 """Build the images, then run the scenarios in namespaces of their own."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shlex

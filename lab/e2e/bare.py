@@ -1,7 +1,5 @@
 """The bare suite: a server without metrics, in a namespace without Prometheus or Redis, scaled for its jobs."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The blocking suite: a FastAPI model that blocks its event loop, so that requests, scrapes and probes wait unseen."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Judge a model's latency as its client sees it, including any wait that the server's own metrics leave out."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

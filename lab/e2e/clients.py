@@ -1,7 +1,5 @@
 """Applications that call the FastAPI models: a steady load, and a queue worker."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

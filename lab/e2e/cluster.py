@@ -1,7 +1,5 @@
 """The Deployments in the cluster, and operations on them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Run programs, wait for conditions and report progress."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

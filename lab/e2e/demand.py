@@ -1,7 +1,5 @@
 """The demand suite: a FastAPI model whose work is not on the CPU, with the policy that `trimtab init` writes."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

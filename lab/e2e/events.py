@@ -1,7 +1,5 @@
 """The events that happen under load. Each starts and ends with all servers and gateways ready."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

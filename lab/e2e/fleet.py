@@ -1,7 +1,5 @@
 """An installation from the files that `trimtab init` writes for the FastAPI models of a namespace."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Build the Dockerfile and stand-ins for its base images with buildah, without Docker or a registry."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Install Trimtab from the source under test, with the commands of docs/install.md as they are written."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

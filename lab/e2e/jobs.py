@@ -1,7 +1,5 @@
 """Submit chats as jobs over HTTP, and check that each returns its own result."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Send the same streaming chats through the gateway and through the Service, and find out which pods received them."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import secrets

@@ -1,7 +1,5 @@
 """A single-node Kubernetes cluster with a real kubelet, containerd and kube-proxy. It must run under isolate.sh."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The command line, and the scenarios that it selects."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass

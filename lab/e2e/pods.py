@@ -1,7 +1,5 @@
 """Follow the cluster's pods, with the time at which the API server reported each change."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Check TLS, API keys, the access log, jobs, IPv6 and the image's `serve`, under a user id that no image knows."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Judge how a fleet grows for a load that its CPU does not show, and how it shrinks afterwards."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Stand in for metrics-server, with the CPU time and resident memory that Prometheus scraped from each process."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Run the scenarios on a new node. `python -m lab.e2e` starts this module under isolate.sh."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The scaling suite: a CPU-bound FastAPI model under an HPA, with a client and a queue worker."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

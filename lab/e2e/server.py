@@ -3,8 +3,6 @@
 `python -m lab.e2e.server ARRIVALS_FILE` runs in the Python stand-in image, so it may need only the standard library.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Copy the source under test, so that a run neither changes a work tree nor sees later edits to it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

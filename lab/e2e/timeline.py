@@ -1,7 +1,5 @@
 """Sample a model's replicas, its HPA and the controller's estimates, and log them beside what the client sees."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

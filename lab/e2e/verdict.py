@@ -1,7 +1,5 @@
 """Judge measurements, and format the results as a table."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

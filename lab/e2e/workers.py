@@ -1,7 +1,5 @@
 """The workers suite: a queue whose workers run in the model's pods, so that its limit is never reached."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from functools import partial

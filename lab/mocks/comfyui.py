@@ -4,8 +4,6 @@ As in ComfyUI, prompts run one at a time after their submission was answered, ea
 and the history of an unknown prompt is empty, with status 200. The nodes are `EmptyImage`, `LoadImage` and `SaveImage`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import struct

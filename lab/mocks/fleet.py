@@ -1,7 +1,5 @@
 """Run model servers as processes, each on its own loopback address like a pod."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

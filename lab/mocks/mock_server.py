@@ -1,7 +1,5 @@
 """An HTTP server that answers from a function, for tests and benchmarks that need no model of a server's load."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress

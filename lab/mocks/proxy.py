@@ -4,8 +4,6 @@ It runs in a background thread. Faults can be changed at run time and also apply
 unchanged unless `tls` is given, in which case the proxy terminates TLS so that it can send HTTP responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The baseline: a model of HAProxy with `balance leastconn`. It buffers whole bodies, as nginx does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

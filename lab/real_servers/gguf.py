@@ -1,7 +1,5 @@
 """Build a tiny Llama model in the GGUF format, version 3. It reads bytes as tokens, and always answers "aaa…"."""
 
-from __future__ import annotations
-
 import struct
 from math import prod
 

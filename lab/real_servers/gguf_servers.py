@@ -1,7 +1,5 @@
 """Run real Ollama and llama.cpp on loopback, offline, with generated models. `hack/servers.sh` installs them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

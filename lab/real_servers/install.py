@@ -1,7 +1,5 @@
 """Install servers and pretrained models into the user's cache, unless they are already there."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

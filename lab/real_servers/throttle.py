@@ -1,7 +1,5 @@
 """Throttle a real process to simulate a noisy neighbour."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

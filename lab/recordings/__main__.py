@@ -1,7 +1,5 @@
 """Record servers: `python -m lab.recordings NAME...`."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from concurrent.futures import ThreadPoolExecutor

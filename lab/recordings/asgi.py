@@ -1,7 +1,5 @@
 """Install and start `apps/asgi_app.py`, which several instrumentation libraries share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from lab.ports import free_port

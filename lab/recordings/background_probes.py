@@ -1,7 +1,5 @@
 """Probes besides those of the probed state."""
 
-from __future__ import annotations
-
 from threading import Event
 
 from lab.real_servers.throttle import run_in_background

@@ -1,7 +1,5 @@
 """Install a recorded server from wheels into the user's cache."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

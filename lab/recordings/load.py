@@ -1,7 +1,5 @@
 """The loads that a recorded server gets, and the clients that send and time them."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import time

@@ -1,7 +1,5 @@
 """The tiny language model that vLLM, SGLang and Dynamo serve, and the requests for it."""
 
-from __future__ import annotations
-
 import subprocess
 
 from lab.process import LabError

@@ -1,7 +1,5 @@
 """Start a server, and load and scrape it at the same time."""
 
-from __future__ import annotations
-
 import re
 import socket
 import tempfile

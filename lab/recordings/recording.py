@@ -1,7 +1,5 @@
 """A recording, its file, and the truth that follows from its clients' measurements."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from dataclasses import asdict, dataclass

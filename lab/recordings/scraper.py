@@ -1,7 +1,5 @@
 """Scrape a metrics page as Prometheus does: at a fixed interval, on a kept connection, and with a timeout."""
 
-from __future__ import annotations
-
 import re
 import time
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What the recorder and the replay need to know about a server."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack

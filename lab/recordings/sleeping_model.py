@@ -1,7 +1,5 @@
 """The standard loads for a server around `apps/sleeper.py`, which runs two requests at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from lab.recordings.load import Load, Request, State

@@ -1,7 +1,5 @@
 """A sleeping model server for the proxies to forward to."""
 
-from __future__ import annotations
-
 import json
 import time
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Store the results of a simulation's scenes, one line of JSON each."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Iterator, Mapping

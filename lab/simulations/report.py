@@ -1,7 +1,5 @@
 """The report format of all benchmarks: a table and a list of checks."""
 
-from __future__ import annotations
-
 import os
 import platform
 import time

@@ -1,7 +1,5 @@
 """What all simulations share: a range of seeds, worker processes, stored results and the release under test."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor

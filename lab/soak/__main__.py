@@ -1,8 +1,6 @@
 """Run the whole product under random traffic and faults. Exits with 1 if a promise to users is broken."""
 
 # ruff: noqa: T201 - the report
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

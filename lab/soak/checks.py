@@ -1,7 +1,5 @@
 """The promises to users. Each check takes what a run has recorded, and describes every violation."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Sequence

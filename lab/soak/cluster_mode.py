@@ -1,7 +1,5 @@
 """The controller, two gateways, Redis, Prometheus and a real control plane, whose pods are mock servers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The kinds of fault: how each is injected, whose calls it may fail, and how the product must name it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

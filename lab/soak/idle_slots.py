@@ -1,7 +1,5 @@
 """Watches for healthy servers that have a free slot while work for them waits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from lab.soak.checks import RECOVERY_SECONDS, Episode

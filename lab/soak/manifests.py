@@ -1,7 +1,5 @@
 """The workloads and policies of a plan."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The services, tenants and faults of one run, drawn from its seed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Measure memory, open files and stored data, and check that they level off."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

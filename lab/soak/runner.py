@@ -1,7 +1,5 @@
 """Take a system through its traffic and faults, let it recover, and apply the checks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

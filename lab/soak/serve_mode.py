@@ -1,7 +1,5 @@
 """`trimtab serve --jobs` with its private Redis, in front of servers that a URL file lists."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A mock model server that echoes each caller's token, and can be made to fail."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

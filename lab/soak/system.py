@@ -1,7 +1,5 @@
 """What the traffic, the faults and the checks need from either mode."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

@@ -1,7 +1,5 @@
 """Clients that send requests, streams, sessions, tasks, jobs and batches, and record what they get."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

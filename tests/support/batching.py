@@ -1,7 +1,5 @@
 """Simulated LLM servers under Poisson load, for tests that feed their counters to the controller."""
 
-from __future__ import annotations
-
 import random
 
 from lab.models.servers.profile import ServerProfile

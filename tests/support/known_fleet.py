@@ -3,8 +3,6 @@
 Every request is simulated (`lab/simulations/scaling`). The backtest sees only its metrics, in a real Prometheus.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from math import isnan

@@ -1,7 +1,5 @@
 """The history of replicas with a fixed number of workers, played request by request and read as Prometheus would."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass

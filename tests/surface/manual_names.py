@@ -1,7 +1,5 @@
 """Decide whether the manual shows an entry of the public surface."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -6,8 +6,6 @@ writes those that the manual shows to `surface.txt` before each release. Such an
 `breaks.txt` lists it, with the reason.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import inspect

@@ -11,8 +11,6 @@ For LLMs, `prompt` hashes a request, `prefix_router` chooses by `prefix_index`, 
 the Redis protocol logic that both balancers use.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

@@ -5,8 +5,6 @@ endpoint below its load bound takes the request, as in consistent hashing with b
 Weights do not affect the order, because they change with load and would move keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from math import inf

@@ -1,7 +1,5 @@
 """The balancer for asyncio, which syncs with Redis in a background task."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """The public methods that `Balancer` and `AsyncBalancer` share. None of them calls Redis."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Collection, Sequence

@@ -7,8 +7,6 @@ Unlike Finagle's, it decays towards the fleet's median (`base`), so that missing
 `FAILURE_FACTOR`. The penalty has to be steep, because a failing endpoint is idle and would otherwise attract traffic.
 """
 
-from __future__ import annotations
-
 from math import exp, inf
 
 from trimtab.balancer.service_time import ServiceTimeStats

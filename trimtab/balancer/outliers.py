@@ -3,8 +3,6 @@
 An endpoint that fails fast has no requests in flight and a low latency, so it would win every choice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import sqrt
 from statistics import median_high, median_low

@@ -5,8 +5,6 @@ counts must be ignored, because all clients would herd to the same endpoint. The
 law: requests in flight / completions per second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import exp
 

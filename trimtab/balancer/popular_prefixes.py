@@ -3,8 +3,6 @@
 If one request were charged for the whole copy, the first server to cache the prefix would get all its requests.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

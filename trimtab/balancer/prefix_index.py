@@ -1,7 +1,5 @@
 """An estimate of one server's prefix cache: an LRU set of the prompt blocks that were sent to it."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Sequence

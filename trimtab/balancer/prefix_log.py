@@ -4,8 +4,6 @@ Records are exchanged in batches, together with the heartbeat. A new client read
 A record is one line, `client kind hashes endpoint`, and holds only keyed hashes.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from hashlib import sha1

@@ -9,8 +9,6 @@ conversation stays where it is cached, a new prompt goes to the least loaded ser
 system prompt. Latency plays no part, because it reflects the length of the response.
 """
 
-from __future__ import annotations
-
 import secrets
 import sys
 from bisect import bisect

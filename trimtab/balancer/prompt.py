@@ -4,8 +4,6 @@ It understands chat completions, completions, the Responses API and Anthropic's 
 two requests that begin with the same text also begin with the same tokens.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from array import array

@@ -9,8 +9,6 @@
 A ranking with a lower sequence number is rejected unless it was published later, as happens after Redis loses its data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from enum import StrEnum
 from math import inf

@@ -1,7 +1,5 @@
 """The load of one data-parallel rank of a server. Only the gateway routes by rank."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

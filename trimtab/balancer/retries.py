@@ -1,7 +1,5 @@
 """The budget for retrying requests that a server has refused."""
 
-from __future__ import annotations
-
 import re
 
 REFUSAL_STATUSES = frozenset({429, 503})

@@ -26,8 +26,6 @@ Sources: Mitzenmacher 2001 (power of choices with stale information), Dahlin 200
 Finagle's peak EWMA, and Envoy's `least_request`.
 """
 
-from __future__ import annotations
-
 import random as _random
 import time
 from bisect import bisect

@@ -5,8 +5,6 @@ about n + 1 service times, so latency / (n + 1 + `QUEUE_OFFSET`) is a service ti
 through the heartbeat. An endpoint whose mean differs significantly from what its weight implies is scaled accordingly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import exp, log
 

@@ -1,7 +1,5 @@
 """The Redis protocol logic that both balancers share: what to send, and how to apply the replies. It does no I/O."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -4,8 +4,6 @@ The gateway decides for itself which servers exist and which one gets a request.
 ranking, to keep each server's load, failures and cached prefixes, and to share those with other clients through Redis.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The balancer for threaded programs, which syncs with Redis in a background thread."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """The ticket that counts one request as in flight on an endpoint, from `pick()` until its release."""
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Protocol
 

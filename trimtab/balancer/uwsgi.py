@@ -4,8 +4,6 @@ It forks without running Python's hooks, and a fork while another thread holds t
 started while uWSGI loads the application.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

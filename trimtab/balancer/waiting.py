@@ -1,7 +1,5 @@
 """Waiting for a service's first server. While anyone waits, the balancer requests a scale-up from zero."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """The endpoints of one ranking, arranged so that a weighted random draw is a single bisection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 

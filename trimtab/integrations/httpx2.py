@@ -6,8 +6,6 @@ The URL's host only names the service. The endpoint's scheme, host, port and pat
 request counts as in flight until its response is closed, so a stream counts until its last token.
 """
 
-from __future__ import annotations
-
 import httpx2
 
 from trimtab.integrations import transport

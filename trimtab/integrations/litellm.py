@@ -8,8 +8,6 @@ long requests wait for a cold start. A deployment is balanced if the host and po
 the other deployments of its model group keep their share of the requests.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import random

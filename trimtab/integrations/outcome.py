@@ -1,7 +1,5 @@
 """Response handling that the HTTP integrations share: retrying refusals, and releasing the ticket."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from trimtab.balancer.base import BalancerBase, retry_budget

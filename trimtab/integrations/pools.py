@@ -4,8 +4,6 @@ The libraries' own pool scans all its connections for each request, and closes i
 limit. With hundreds of connections to a fleet, nearly every request would open a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Extraction of the prompt from an outgoing HTTP request, for the integrations."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -6,8 +6,6 @@ The URL's host only names the service, and is replaced by the endpoint's scheme,
 as in flight until its body has been read or the response is closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from threading import Lock

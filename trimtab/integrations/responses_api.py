@@ -3,8 +3,6 @@
 The Lua filter in the gateway's `envoy.yaml` finds a response's id by the same rule.
 """
 
-from __future__ import annotations
-
 import re
 
 MAX_SCANNED_BYTES = 65536

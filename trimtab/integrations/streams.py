@@ -3,8 +3,6 @@
 The Lua filter in the gateway's `envoy.yaml` applies the same rules inside Envoy.
 """
 
-from __future__ import annotations
-
 import re
 
 _ERROR_EVENT = re.compile(

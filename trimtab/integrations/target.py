@@ -1,7 +1,5 @@
 """URL rewriting and retry rules that the HTTP integrations share."""
 
-from __future__ import annotations
-
 from urllib.parse import SplitResult, urlsplit
 
 from trimtab.errors import TrimtabError

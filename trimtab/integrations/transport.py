@@ -1,7 +1,5 @@
 """The shared implementation of the httpx and httpx2 transports. It imports neither library."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from types import TracebackType
 from typing import Any, Self

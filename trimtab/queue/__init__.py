@@ -13,8 +13,6 @@
 readings. Both queues run the same Lua scripts, which docs/queue-protocol.md documents for other languages.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """The worker loop for asyncio. Each round trip settles finished jobs and takes new ones for the free slots."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

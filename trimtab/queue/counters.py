@@ -1,7 +1,5 @@
 """Value types for the counters that the queue's scripts maintain, and their parsers."""
 
-from __future__ import annotations
-
 import math
 import re
 import struct

@@ -1,7 +1,5 @@
 """The value types that queue workers handle."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Lanes: named parts of a backlog, between which the gateway chooses. See lua/lanes.lua."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from math import inf

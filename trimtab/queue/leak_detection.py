@@ -11,8 +11,6 @@ After an exception, this job is never settled, but `job` keeps it alive until th
 that never happens. So a job counts as leaked if its only reference is in a frame that is waiting for more work.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
 from types import FrameType

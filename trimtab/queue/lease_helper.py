@@ -3,8 +3,6 @@
 The helper gets one heartbeat for each renewal and nothing for each job. lease_helper_main.py is its program.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

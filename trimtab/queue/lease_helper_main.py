@@ -5,8 +5,6 @@ which keeps it small and quick to start. lease_helper.py is the worker's side.
 """
 # ruff: noqa: PLC0415 - late imports keep an idle helper small
 
-from __future__ import annotations
-
 import math
 import os
 import pickle

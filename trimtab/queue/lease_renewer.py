@@ -5,8 +5,6 @@ connection, so that blocking reads and large payloads cannot delay a renewal. Wh
 helper process renews in its place.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """What a worker does at the limits of Redis: results that it can never store, and a Redis that is full."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

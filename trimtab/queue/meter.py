@@ -4,8 +4,6 @@ inspect_command() -> your Redis client -> parse_inspection() -> Inspection
 between(before, after) -> Window or Discontinuity
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

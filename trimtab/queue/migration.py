@@ -4,8 +4,6 @@ A client runs lua/adopt.lua, which converts one batch in each call, before its f
 constructor, because Redis may be down then. A client that fails or dies half way leaves the rest to the next call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@ leaves the backlog to healthy workers. In case only the head of the backlog is b
 speed. One success ends the outage, and so does `outage_seconds` without a success by any worker.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

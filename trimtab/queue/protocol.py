@@ -1,7 +1,5 @@
 """The wire protocol of the queue's Lua scripts: settings, argument encoding and reply parsing. It does no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The status of one request, as the `status` script reports it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """The signals that stop a worker. A forked child gets the handlers that it would have had without the worker."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Notifications of ended requests for the threads that wait for them, over one pub/sub connection."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """The worker loop for threads. Each round trip settles finished jobs and takes new ones."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

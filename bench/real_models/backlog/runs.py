@@ -1,7 +1,5 @@
 """Find the best fixed limit, and then play all contenders at once."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Sequence

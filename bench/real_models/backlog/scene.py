@@ -1,7 +1,5 @@
 """The servers, the durations, and each contender's policy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from bench.real_models.ranking.control_plane import NAMESPACE

@@ -1,7 +1,5 @@
 """Pool each contender's runs over their seeds, and compare the adaptive limits with the best fixed one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean, median_low, quantiles
 

@@ -1,7 +1,5 @@
 """Keep a queue full, send its jobs to a fleet, and record the attempts and the limits."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Send a seed's requests in a closed or an open loop, and search for the highest rate within the SLO."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence

@@ -1,7 +1,5 @@
 """Measure a workload's seeds, each through newly started routers in a random order."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Two real servers that accept lists, and never batch across requests."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Pair the runs by seed, and judge the medians of their ratios."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from math import sqrt
 from statistics import median, stdev

@@ -1,7 +1,5 @@
 """The workloads: what each request holds, and how to tell whether its answer is right."""
 
-from __future__ import annotations
-
 import json
 from array import array
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """The ways in which a client chooses a server."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext

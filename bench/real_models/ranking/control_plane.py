@@ -1,7 +1,5 @@
 """Run Prometheus, Redis and `trimtab run` for some fleets, and read what they know."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

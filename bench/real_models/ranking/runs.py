@@ -1,7 +1,5 @@
 """Play a scene's seed through all clients at once, and record the responses and the rankings."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The scenes: their load, their servers' speeds, and a seed's requests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

@@ -1,7 +1,5 @@
 """Start a fleet of paced MiniLM servers for each client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path

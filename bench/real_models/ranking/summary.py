@@ -1,7 +1,5 @@
 """Pool each client's runs over their seeds, and compare the ranking's readers with their opponents."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean, quantiles
 

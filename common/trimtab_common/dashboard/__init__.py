@@ -1,7 +1,5 @@
 """The HTTP server, styles and charts that the controller's and the gateway's dashboards share."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 from pathlib import PurePath
 

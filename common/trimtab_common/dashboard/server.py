@@ -4,8 +4,6 @@ It has its own thread and event loop, so a slow client costs no thread and does 
 route is read-only: a connection carries one request, whose body is discarded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,8 +4,6 @@ The queue is the source of truth. The index is written after it, and can be rebu
 or a gateway that knows no index loses nothing.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """Lists, retries, cancels and erases the jobs of several queues, for a caller who covers some or all tenants."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re

@@ -1,7 +1,5 @@
 """What a list says about one job. This module is pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from http import HTTPStatus

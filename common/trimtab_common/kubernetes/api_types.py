@@ -1,7 +1,5 @@
 """Strict models of the Kubernetes objects that Trimtab reads. A malformed object is rejected before it is used."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any
 

@@ -5,8 +5,6 @@ kubernetes 36 and 37. Of the client library only the credentials and the connect
 `Retry-After`, and nothing here may sleep.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping, Sequence

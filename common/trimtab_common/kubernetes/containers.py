@@ -1,7 +1,5 @@
 """What a pod's spec says about its containers: which one serves requests, and how long it runs on once deleted."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Kubernetes credentials with time limits, because a credential plugin or an OIDC provider may hang."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Count the extended resources, such as GPUs, that a pod requests, as the scheduler and ResourceQuotas do."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

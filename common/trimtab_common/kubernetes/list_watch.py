@@ -1,7 +1,5 @@
 """Follow a Kubernetes collection: list it, and then watch every change to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Protocol

@@ -6,8 +6,6 @@ The Kubernetes client waits for a plugin without a timeout and does not expose i
 standard library, so that it starts quickly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

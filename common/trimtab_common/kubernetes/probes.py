@@ -1,7 +1,5 @@
 """The HTTP probes that reach a pod's containers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

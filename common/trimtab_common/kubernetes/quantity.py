@@ -1,7 +1,5 @@
 """Parse Kubernetes quantities. The client library's parser would import the whole client."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """A watch on one Kubernetes collection."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator, Mapping

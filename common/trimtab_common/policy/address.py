@@ -1,7 +1,5 @@
 """Validation of the addresses in a policy: endpoint templates, allowed hosts and server URLs."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_address, ip_network
 from urllib.parse import urlsplit

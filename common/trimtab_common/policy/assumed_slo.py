@@ -1,7 +1,5 @@
 """The latency targets that are assumed for an LLM whose policy states none."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 

@@ -1,7 +1,5 @@
 """The base class of all policy sections, and the sections `instances`, `slo` and `concurrency.output`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cached_property
 from typing import Annotated, Literal, Self

@@ -3,8 +3,6 @@
 Zone rules come from the host or the `tzdata` package. Nothing here reads a clock.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator, Sequence

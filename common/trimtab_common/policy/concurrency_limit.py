@@ -1,7 +1,5 @@
 """The concurrency limit that a policy states, before any adaptation."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """Checks that span several fields or policies. They read raw values, so they run even if validation has failed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

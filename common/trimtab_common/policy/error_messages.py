@@ -1,7 +1,5 @@
 """Translation of pydantic's validation errors into messages for policy authors."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Discovery and reading of policy files."""
 
-from __future__ import annotations
-
 import os
 import stat
 from dataclasses import dataclass

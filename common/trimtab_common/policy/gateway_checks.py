@@ -1,7 +1,5 @@
 """Check that the gateway can do what a valid policy asks of it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from trimtab.contract import JOBS_QUEUE

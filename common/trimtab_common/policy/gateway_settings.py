@@ -1,7 +1,5 @@
 """A policy's settings for gateways, which read them from the ranking or from the policy file."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from functools import cache
 from typing import TYPE_CHECKING, Any

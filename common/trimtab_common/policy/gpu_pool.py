@@ -1,7 +1,5 @@
 """The document `kind: GpuPool`, and the section `scaling.gpuPool` with which a policy joins one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated, Literal, Self

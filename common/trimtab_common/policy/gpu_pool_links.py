@@ -3,8 +3,6 @@
 An error never takes a model out of its pool, because it would then scale to its own ceiling with the others' GPUs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

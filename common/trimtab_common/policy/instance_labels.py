@@ -1,7 +1,5 @@
 """The labels by which a policy identifies its instances and builds their endpoints."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Generation of the JSON Schema (draft 7) of policies and GPU pools, for editors."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Warn about valid values that are almost certainly not what their author meant. A warning never changes a value."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from itertools import chain

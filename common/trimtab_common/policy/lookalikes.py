@@ -1,7 +1,5 @@
 """Name characters that look like YAML syntax but are not, such as full-width punctuation and no-break spaces."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 

@@ -1,7 +1,5 @@
 """Warn about entries of `routing.models` that no client would send. They replace the servers' own names."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Conversions follow the schema's types, so they cover every field of a type. A va
 ambiguous stays as written, and validation reports the latter. `quantity.py` parses durations and ratios.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Resolve `routing.prefill` between policies. A broken link is a warning, because decode servers can work alone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from trimtab_common.policy.roles import ROLE_LABEL, ROLE_SERIES_LABEL, Role

@@ -1,7 +1,5 @@
 """Parsing and formatting of durations, ratios and token counts, such as `500ms`, `1%` and `500k`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The roles of prefill/decode disaggregation, and what each one leaves out of the capacity model's inputs."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from trimtab_common.signals import Signal

@@ -1,7 +1,5 @@
 """The subsections of `spec.scaling`: replica ranges, step limits, metric targets and the scale target."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any, ClassVar, Self
 

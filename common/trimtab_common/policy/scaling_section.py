@@ -1,7 +1,5 @@
 """The section `spec.scaling`: its fields, its schedules, and the bounds that follow from them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """The policy schema. Field descriptions and class docstrings are published in the JSON Schema, for editors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import Annotated, Any, Literal

@@ -1,7 +1,5 @@
 """Adaptation of a policy's rate window and staleness limit to the measured scrape interval."""
 
-from __future__ import annotations
-
 import math
 
 from trimtab_common.policy.schema import LoadPolicy

@@ -1,7 +1,5 @@
 """Find files in the policy folder that look like policies but are not loaded, so that none is ignored silently."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

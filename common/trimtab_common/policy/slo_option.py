@@ -1,7 +1,5 @@
 """Parses the `--slo` option of `replay` and `serve`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The schema of a policy for `trimtab serve`, which may list its servers, and needs no Prometheus."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import BeforeValidator, Field, PrivateAttr

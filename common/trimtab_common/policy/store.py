@@ -1,7 +1,5 @@
 """The active policies, reloaded on every tick. A policy that becomes invalid keeps its last good version."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

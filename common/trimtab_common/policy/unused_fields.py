@@ -1,7 +1,5 @@
 """Warn about fields that are valid, but have no effect together with the rest of their policy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from trimtab_common.policy.schema import Spec

@@ -1,7 +1,5 @@
 """YAML parsing for policy files, with YAML 1.2 scalars and the line number of every field."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

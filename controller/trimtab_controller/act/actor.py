@@ -4,8 +4,6 @@ Redis and Kubernetes are written in parallel batches, so that one that hangs doe
 queues follow in a third batch. A system that is down is tried once per tick, not once per policy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 

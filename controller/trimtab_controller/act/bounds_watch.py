@@ -1,7 +1,5 @@
 """Restore bounds between two ticks, as soon as another manager lowers them below the need or exceeds a GPU grant."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import astuple, dataclass, field

@@ -4,8 +4,6 @@ BullMQ's global concurrency is the field `concurrency` of the queue's meta hash,
 sets. Workers read it with each fetch, so an idle one sees a raise within its `drainDelay` (5 s by default).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Any

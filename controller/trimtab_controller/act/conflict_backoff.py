@@ -4,8 +4,6 @@ One revert is an ordinary deployment. `kubectl replace` also leaves no trace in 
 values are remembered, and repeated reverts are counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import inf

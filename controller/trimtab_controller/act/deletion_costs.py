@@ -4,8 +4,6 @@ An HPA acts up to one sync period after its bounds change, or minutes later if i
 pods meanwhile, so the costs also follow it between ticks. A failure is reported, and never blocks the scale-down.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence

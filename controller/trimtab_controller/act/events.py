@@ -1,7 +1,5 @@
 """Post Kubernetes Events about HPAs, deduplicated and rate limited. `kubectl describe hpa` shows them."""
 
-from __future__ import annotations
-
 import secrets
 
 from trimtab._clock import SYSTEM_CLOCK, Clock

@@ -1,7 +1,5 @@
 """Write one HPA or ScaledObject: read it again, then apply only Trimtab's fields with server-side apply."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The cluster is searched, by this installation's annotations, only after the poli
 invalid file or an empty or unreadable folder does not count as removing a policy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product

@@ -1,7 +1,5 @@
 """One tick's writes to Kubernetes: HPAs, ScaledObjects, replica counts, and the Events about them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial

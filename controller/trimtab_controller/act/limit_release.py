@@ -4,8 +4,6 @@ Each enforced limit is recorded in Redis. The record outlives the policy and the
 has written from one that a person has set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from importlib.resources import files

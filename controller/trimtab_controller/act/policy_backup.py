@@ -4,8 +4,6 @@ Redis outlives the pod and needs no extra RBAC. One key holds all policies, beca
 which ones it held. A backup is validated again, and used only for files that exist and are invalid.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import redis

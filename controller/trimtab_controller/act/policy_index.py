@@ -5,8 +5,6 @@ fenced. Every tick rewrites the entries of the policies that it has published, w
 also repairs the index after a lost write or after Redis has lost its data.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 

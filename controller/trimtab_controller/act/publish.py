@@ -1,7 +1,5 @@
 """Publish a policy's ranking, weights and limit to Redis in one atomic, fenced and expiring step."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace

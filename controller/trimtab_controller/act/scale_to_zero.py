@@ -4,8 +4,6 @@ The annotations are written before the replicas stop and removed after they are 
 wherever this is interrupted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Wake the workloads that are at zero because of Trimtab, once no policy in force would wake them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """One tick's writes to one system. Each write fails on its own, and a system that is down is tried only once."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

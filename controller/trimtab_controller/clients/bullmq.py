@@ -1,7 +1,5 @@
 """The key names of BullMQ queues (`concurrency.output`)."""
 
-from __future__ import annotations
-
 from trimtab_common.policy.base import Output
 from trimtab_common.policy.schema import LoadPolicy
 

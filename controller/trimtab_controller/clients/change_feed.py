@@ -1,7 +1,5 @@
 """Pass the objects of one kind in one namespace to a callback as they change, and log why that fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

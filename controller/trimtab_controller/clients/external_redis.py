@@ -1,7 +1,5 @@
 """The Redis clients of existing queues, which may be on other servers than the controller's own."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any

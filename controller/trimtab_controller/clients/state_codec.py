@@ -3,8 +3,6 @@
 The format follows from the dataclasses in `model/state.py`.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace

@@ -10,8 +10,6 @@
 `migrate_document` changes the layout, and `migrate_state` the values, which needs the policy and the service.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`trimtab explain`: show the reasons for a policy's weights, limit and bounds, from the decision journal."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import deque

@@ -1,7 +1,5 @@
 """Text rendering of a decision record: tables where they fit the terminal, and one block per row otherwise."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Text rendering of a GPU pool's allocation, for `plan`, `status` and `explain`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

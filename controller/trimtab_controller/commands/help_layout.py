@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001 - argparse has no public way to list or regroup a parser's arguments
 
-from __future__ import annotations
-
 import argparse
 
 EXAMPLES = {

@@ -1,7 +1,5 @@
 """`trimtab plan`: a dry run of one tick."""
 
-from __future__ import annotations
-
 import json
 import sys
 

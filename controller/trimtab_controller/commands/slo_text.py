@@ -1,7 +1,5 @@
 """Text rendering of a service's SLO status, for `status`, `plan` and `explain`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

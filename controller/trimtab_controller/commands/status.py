@@ -1,7 +1,5 @@
 """`trimtab status`: the current state in Redis and Kubernetes, as clients and the HPA see it."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import asdict, replace

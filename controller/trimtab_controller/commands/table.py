@@ -1,7 +1,5 @@
 """Formatting of text tables and their cells."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -1,7 +1,5 @@
 """Parsing of time arguments (RFC 3339, `14:05`, `10m ago`, `yesterday`), and formatting of ages."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """`trimtab uninstall`: release every autoscaler, and delete a stopped controller's data in Kubernetes and Redis."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys

@@ -1,7 +1,5 @@
 """`trimtab validate`: check policy files, printing errors to stderr and warnings to stdout."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

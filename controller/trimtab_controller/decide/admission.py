@@ -3,8 +3,6 @@
 The servers' own metrics stay healthy under admission control, so these figures are the only sign of an overload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import fsum

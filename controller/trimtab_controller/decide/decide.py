@@ -4,8 +4,6 @@ Three controllers (concurrency, routing and replicas) read one view of the servi
 has a state of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any

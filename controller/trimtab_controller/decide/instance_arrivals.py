@@ -1,7 +1,5 @@
 """Count the requests that have arrived at one instance, from its own metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from zlib import crc32

@@ -4,8 +4,6 @@ Beside a batch job, a fleet would always look full. Each server's metrics are th
 requests, and the SLO violations that the job causes are left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil

@@ -4,8 +4,6 @@ A saturated instance is not an outlier, since its backlog already reduces its we
 since it is fast only because it is idle. A problem that most instances share is an overload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from statistics import median_low

@@ -1,7 +1,5 @@
 """A proposed change of one integer, on its way from a rule through the guards into the plan."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 

@@ -3,8 +3,6 @@
 Both are demand in the same way. Gateways leave their requests out of the admission counters, so each counts once.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from operator import attrgetter
 

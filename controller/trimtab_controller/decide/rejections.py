@@ -5,8 +5,6 @@ come from callers that ignore the weights, such as a monitor with a stale key, a
 server. Only an excess over both is a server's fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import fsum, isclose, sqrt

@@ -1,7 +1,5 @@
 """Estimate the speed of servers other than LLMs, in requests/s. `routing/README.md` gives the reasons."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import inf, sqrt
 from statistics import median_high, median_low

@@ -4,8 +4,6 @@ A model that blocks the event loop, or a server whose workers are all busy, repo
 Prometheus' scrape stands in the same queue as the requests, so its duration is a sample of their wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from math import inf

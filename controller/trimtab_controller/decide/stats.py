@@ -1,7 +1,5 @@
 """A sliding-window maximum that fits into the stored state."""
 
-from __future__ import annotations
-
 
 def sliding_window_max(
     recent: tuple[tuple[float, float], ...], value: float, at: float, seconds: float

@@ -1,7 +1,5 @@
 """Limit the number of policies in one tick when there is not enough time for all, and choose which go first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from math import inf

@@ -7,8 +7,6 @@ because a prefill stalls every running request. So two comparisons are made, whi
 - The mean ITL, if the server prefills no more than its peer. That reveals intermittent stalls, such as CPU throttling.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from math import inf

@@ -6,8 +6,6 @@ seen the Lease unchanged for its whole duration, so clock skew elects no second 
 paused former leader by their epoch.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from datetime import UTC, datetime

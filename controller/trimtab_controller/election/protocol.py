@@ -1,7 +1,5 @@
 """The interface of all kinds of leader election."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 

@@ -4,8 +4,6 @@ Rendezvous hashing assigns each policy, so a replica that joins or leaves moves 
 over a policy only once the previous owner has acknowledged it, after finishing its current tick.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ They need no more RBAC than a single leader, and never write beside one: a repli
 Lease that is held, or holds it while these wait. The first replica to notice an expired one removes it from the table.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

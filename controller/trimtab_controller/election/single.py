@@ -4,8 +4,6 @@ Its epoch is ANY_EPOCH, so that it can follow replicas that had an election, or 
 too old. It also means that Redis cannot tell two such replicas apart: run one (`replicas: 1`, strategy `Recreate`).
 """
 
-from __future__ import annotations
-
 from trimtab_controller.election.protocol import Leader
 from trimtab_controller.model.fence import ANY_EPOCH, Fence
 

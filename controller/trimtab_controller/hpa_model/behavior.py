@@ -4,8 +4,6 @@ Follows `horizontal.go` of Kubernetes 1.36. Without `behavior`, only scale-down 
 to twice the replicas or four, whichever is larger.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

@@ -4,8 +4,6 @@ The order of checks and all rounding follow `replica_calculator.go` of Kubernete
 of the metric's unit (`_milli`: 250 is 0.25 cores), because the controller uses integer arithmetic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil

@@ -4,8 +4,6 @@ Follows `reconcileAutoscaler` in `horizontal.go` of Kubernetes 1.36. A replica c
 once, bypassing metrics, tolerance, stabilization and rate limits. Writing the bounds therefore scales directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 

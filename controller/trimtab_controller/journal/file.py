@@ -1,7 +1,5 @@
 """The journal's files: one JSON object per line, in daily parts of bounded size. The oldest parts are deleted."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Search the journal, one record at a time: parsed as a whole, it would not fit into the controller's container."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Decide the concurrency limit every second from the queue's counters, which are exact and complete. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from trimtab.queue import Inspection, Window, between

@@ -4,8 +4,6 @@ A limit has one owner at a time: this loop once the queue has counters, and othe
 the limit's expiry.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ That tick publishes the ranking and the limit together, so that no request start
 is queried only for the services where this matters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 

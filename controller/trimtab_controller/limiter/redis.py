@@ -1,7 +1,5 @@
 """The limiter's Redis access: it reads all queues in one round trip, and writes a limit atomically with fencing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from importlib.resources import files
 from typing import Any

@@ -1,7 +1,5 @@
 """The recent readings from which the clients' waits and late requests follow."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -4,8 +4,6 @@ pydantic converts the dataclasses, so a new field is recorded without a change h
 records then get. This module only pins the parts of the published layout that differ from the dataclasses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, fields, replace
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """The fencing token that lets a controller replica write."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """What is observed about GPU pools, and what is decided for them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from trimtab_controller.model.reason import Reason

@@ -1,7 +1,5 @@
 """A service's history from Prometheus: one column for each metric, with one value per minute."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The outcome of applying one part of a plan."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

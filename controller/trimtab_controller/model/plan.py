@@ -1,7 +1,5 @@
 """A plan: what will change, and why. `trimtab plan`, the journal and Events all print it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from dataclasses import field as field_

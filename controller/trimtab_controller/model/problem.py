@@ -1,7 +1,5 @@
 """A one-line description of a failing dependency."""
 
-from __future__ import annotations
-
 from typing import Self
 
 

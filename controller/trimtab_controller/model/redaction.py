@@ -1,7 +1,5 @@
 """Keep secrets and bulk out of the journal. What decisions depend on is preserved."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A metric sample with its freshness. Missing data has its own types, and is never a zero."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """A service's SLO status, which the dashboard, the journal and the commands all report in the same way."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the rule for servers with slots remembers of the gateways' reports."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from operator import add, attrgetter
 

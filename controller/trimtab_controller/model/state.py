@@ -1,7 +1,5 @@
 """The state that `decide()` keeps for one policy between ticks. Losing it slows the controller, but is never unsafe."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

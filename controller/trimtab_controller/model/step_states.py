@@ -1,7 +1,5 @@
 """The states of the scaling rules that add replicas in bounded steps, and judge each step."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Pin the name under which a state field is stored in Redis."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """The record of one tick: what it observed, planned and wrote."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Convert one policy's tick to plain JSON types, for the log, the journal and `trimtab status`."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from typing import Any
 

@@ -15,8 +15,6 @@ Each member of a combined batch arrives, ends and is late by itself. The batch i
 as one request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Parse the gateways' admission counters. Clients may write them, so every value is checked."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import zip_longest
 

@@ -1,7 +1,5 @@
 """Read the jobs in the BullMQ queues whose limit Trimtab sets. The keys are those of BullMQ 5.9 to 6."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from importlib.resources import files
 from typing import Any, NamedTuple

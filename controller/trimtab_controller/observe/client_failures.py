@@ -4,8 +4,6 @@ They see what a server's own metrics miss: error events in streams, cut streams,
 alone.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Read the queues that a service already had, and add them to Trimtab's own. Each kind of queue is one subclass."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Supply or correct the servers' signals with what the gateways have measured."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Reading of all policies' metrics at one instant, from their Prometheus servers in parallel."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The per-tick snapshot, read from Prometheus, Kubernetes and Redis in parallel so that each can fail alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Read the length of the plain Redis lists that policies name as their `backlog`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import redis as redis_py

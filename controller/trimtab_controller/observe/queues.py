@@ -1,7 +1,5 @@
 """Snapshots of a policy's request queues, for the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Combine the gateways' reports in `Keys.traffic`. Other programs write them, so every value is checked."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low

@@ -3,8 +3,6 @@
 They are asleep, as vLLM is after `POST /sleep`, or they have no pod and their scrapes fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The load and the SLO violations that admission control kept from the servers, from the gateways' history."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import isnan
 

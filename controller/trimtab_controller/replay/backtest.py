@@ -1,7 +1,5 @@
 """The backtest of one service: the actual run, the simulated policy and baselines, and the model's accuracy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import ceil, isnan

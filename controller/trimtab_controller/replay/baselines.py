@@ -1,7 +1,5 @@
 """Baseline autoscalers to compare a policy with: the best fixed target, and last week's load as a forecast."""
 
-from __future__ import annotations
-
 from math import ceil, isnan
 
 from trimtab_controller.hpa_model.behavior import History as Remembered

@@ -5,8 +5,6 @@ Its midpoint and steepness are fitted by maximum likelihood. Latency itself is n
 accurate for throughput but not for latency.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Notes on what a backtest could not see, or had to assume. The figures behind them are in the report's tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from trimtab_common.policy.base import Slo

@@ -4,8 +4,6 @@ The capacity model only supplies the difference between the two fleets. Its own 
 replicas that really ran get exactly the measured outcome.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 from math import isnan

@@ -1,7 +1,5 @@
 """Derivation of latency targets from a service's whole history, for a service without a policy."""
 
-from __future__ import annotations
-
 from math import isfinite
 
 from trimtab_controller.model.metric_history import Column, MetricHistory

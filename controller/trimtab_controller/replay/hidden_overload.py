@@ -1,7 +1,5 @@
 """The minutes of a history in which the servers' workers were all busy, although their latency does not show it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Translation of HPA metrics and KEDA triggers into inputs for the simulated HPA."""
 
-from __future__ import annotations
-
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Value
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.replay.replica_model import ReplicaMetrics

@@ -1,7 +1,5 @@
 """Simulation of a service's existing HPA or ScaledObject over identical replicas."""
 
-from __future__ import annotations
-
 from trimtab_controller.hpa_model.behavior import History as Remembered
 from trimtab_controller.hpa_model.behavior import parse_behavior
 from trimtab_controller.hpa_model.replica_calculator import Failed, Pod, Replicas, Value

@@ -4,8 +4,6 @@ The journal omits ticks in which nothing happened, so streaks, cooldowns and est
 ones only. Each decision starts from the values that were in effect then, so one difference does not carry over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise

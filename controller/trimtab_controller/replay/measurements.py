@@ -1,7 +1,5 @@
 """Facts that are read from a history without any model: GPUs per replica, the cache hit rate and queueing."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from dataclasses import dataclass
 from math import ceil, isnan

@@ -1,7 +1,5 @@
 """Simulation of a policy: the real `decide()` on modelled server metrics, driving a simulated HPA."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_common.policy.scaling_section import Scaling

@@ -1,7 +1,5 @@
 """Detection of SLO violations that recur at the same time of day, and of the schedule that would cover them."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from datetime import UTC, date, datetime
 from math import ceil, isnan

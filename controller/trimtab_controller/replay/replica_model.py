@@ -1,7 +1,5 @@
 """A model of a replica's metrics as a function of its load, learned from the minutes that met the SLO."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Estimation of the savings and cold starts that scale to zero would have caused."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import isnan
 

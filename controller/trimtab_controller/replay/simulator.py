@@ -1,7 +1,5 @@
 """Minute-by-minute simulation of a scaler on a service's recorded load."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

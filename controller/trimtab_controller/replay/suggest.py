@@ -1,7 +1,5 @@
 """Search for beneficial policy changes, by simulating candidates on the same history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import ceil, isnan

@@ -1,7 +1,5 @@
 """Conversion of raw metric history into a per-minute timeline of replicas, load and SLO compliance."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from itertools import pairwise

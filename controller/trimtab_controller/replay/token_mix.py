@@ -1,7 +1,5 @@
 """The output and input tokens behind a history's load, minute by minute."""
 
-from __future__ import annotations
-
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.replay.measurements import cache_hit_ratio
 from trimtab_controller.replay.timeline import OUTPUT_TOKEN_WEIGHT, Timeline

@@ -1,7 +1,5 @@
 """Ranges for the SLO violation minutes and the cost of a simulated run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import ceil, floor, isnan, sqrt

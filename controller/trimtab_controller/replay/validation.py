@@ -1,7 +1,5 @@
 """Validation of the capacity model on held-out minutes, and the reasons not to trust a backtest."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The figures, server rows, status and notes that the dashboard shows for one tick of a policy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

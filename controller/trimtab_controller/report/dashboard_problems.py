@@ -1,7 +1,5 @@
 """The problems at the top of the dashboard: rejected policy files, and dependencies that fail."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The metrics of GPU pools, which are computed from each pool's last allocation at scrape time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from prometheus_client.core import GaugeMetricFamily

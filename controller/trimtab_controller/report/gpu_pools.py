@@ -3,8 +3,6 @@
 Ticks write the history and the HTTP thread reads it without a lock, as with `RecentTicks`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple

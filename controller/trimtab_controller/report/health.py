@@ -1,7 +1,5 @@
 """Liveness and readiness of the controller process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The controller's HTTP routes: /metrics, /healthz, /readyz and the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The limit and weights that are in force after a tick, which are not its planned ones if the publish failed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple

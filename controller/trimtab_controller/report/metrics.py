@@ -3,8 +3,6 @@
 Per-policy metrics are computed from the last tick at scrape time, so that no stale series remain.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter as Count
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Deduplicated logging of problems: once when one starts, periodically while it lasts, and once on recovery."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 

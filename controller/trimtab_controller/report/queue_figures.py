@@ -1,7 +1,5 @@
 """The dashboard's figures of a policy's request queues. They are read on request, so they cost a tick nothing."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import asdict

@@ -3,8 +3,6 @@
 Ticks write it and the HTTP thread reads it without a lock: each value is replaced whole, and copied in one call.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping

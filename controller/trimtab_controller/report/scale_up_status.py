@@ -4,8 +4,6 @@ The reasons are the plan's holds on the autoscaler, so a new reason code needs n
 know, such as the mode, or has no hold for, is described in this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Literal, TypedDict

@@ -1,7 +1,5 @@
 """Reporting of a finished tick to the log, metrics, health probes and journal."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Each server's measured share of a service's requests. With cache-aware routing, the weight does not predict it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

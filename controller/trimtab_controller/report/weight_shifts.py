@@ -1,7 +1,5 @@
 """Detection of large changes of the routing weights, including those that accumulate over many ticks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import fsum
 

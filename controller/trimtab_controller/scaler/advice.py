@@ -4,8 +4,6 @@ Users follow them under load, and their deployment tool runs afterwards. A comma
 `USER_MANAGER`, and advice to remove one from a manifest links to the steps that keep its value.
 """
 
-from __future__ import annotations
-
 import json
 
 from trimtab._project import DOCS

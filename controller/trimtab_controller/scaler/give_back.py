@@ -1,7 +1,5 @@
 """Build the patches that return an HPA or ScaledObject to the values it was adopted with. Pure."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Compare each metric in an HPA's status with its target. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Find the triggers of a ScaledObject that read Trimtab's own metrics, and so stop working without Trimtab. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Which fields of an HPA or ScaledObject a policy moves, and which of them another manager has taken."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from trimtab_common.scaler_kinds import BOUNDS, FIELDS

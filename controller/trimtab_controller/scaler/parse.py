@@ -1,7 +1,5 @@
 """Parse an autoscaler from the API server into an `HpaView`, and work out who owns its fields."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Build the server-side apply that sets Trimtab's fields of an HPA or ScaledObject. Pure."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

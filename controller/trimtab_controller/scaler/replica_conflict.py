@@ -4,8 +4,6 @@ An owner alone proves nothing: many leave the replicas to an autoscaler, and who
 default. The evidence is a declared count, a count that overrides the HPA's, or an HPA that keeps repeating itself.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from trimtab._project import DOCS

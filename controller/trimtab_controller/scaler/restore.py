@@ -4,8 +4,6 @@ The HPA controller enforces its bounds at its next sync, without any stabilizati
 again with its original `minReplicas` therefore stops pods within seconds, unless the bound is restored first.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_controller.model.plan import BoundsGuard

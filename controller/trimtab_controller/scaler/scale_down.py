@@ -1,7 +1,5 @@
 """Tell whether an autoscaler is about to remove pods. It is read from the objects, so a new leader knows it too."""
 
-from __future__ import annotations
-
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler.own_metric import reads_trimtab

@@ -5,8 +5,6 @@ the workload. The second without the first means that the zero is no longer Trim
 have been replaced, and the controller's own state decides.
 """
 
-from __future__ import annotations
-
 import json
 
 from trimtab_controller.model.replicas_state import SleepRecord

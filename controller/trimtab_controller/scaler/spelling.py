@@ -4,8 +4,6 @@
 bound that was omitted, and the text of a target such as "7.5" or "500m".
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

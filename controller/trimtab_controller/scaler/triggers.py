@@ -1,7 +1,5 @@
 """Interpret HPA metrics and KEDA triggers: what they count, and which of their targets Trimtab may move."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Check whether an autoscaler may be written. Planning and writing share these checks, each on its own fresh read."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import dataclass

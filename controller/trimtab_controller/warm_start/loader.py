@@ -3,8 +3,6 @@
 Policies are loaded one at a time. A failure is logged and has no other effect.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Derivation of a policy's initial scaling state by running the decision logic over its service's history."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import isnan
 

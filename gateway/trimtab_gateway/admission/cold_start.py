@@ -1,7 +1,5 @@
 """The state of a service's cold start: whether requests must wait for a server, and for how much longer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import ceil
 

@@ -1,7 +1,5 @@
 """The admission counters of one service, for Prometheus and for the controller."""
 
-from __future__ import annotations
-
 from collections import Counter
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Matches waiting generation requests with engines that have room. This module does no I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Collection, Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Which of a service's stated targets admission control cannot enforce, for the log. This module is pure."""
 
-from __future__ import annotations
-
 from trimtab.contract import Admission
 from trimtab_gateway.pool.pool import Pool
 

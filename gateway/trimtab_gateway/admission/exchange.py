@@ -5,8 +5,6 @@ are reported in batches. While Redis fails, rounds are decided locally, and a ba
 back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -3,8 +3,6 @@
 This module does no I/O. `exchange` runs its rounds, and gets the slots of the concurrency limit from Redis.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy

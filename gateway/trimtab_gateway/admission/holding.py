@@ -1,7 +1,5 @@
 """Whether a service holds requests for their model, and submissions for a task's end. This module is pure."""
 
-from __future__ import annotations
-
 from math import inf
 
 from trimtab_gateway.pool.pool import Pool

@@ -4,8 +4,6 @@ The backlog stays in Redis. The forwarder sends only as many jobs as the servers
 queue behind all other requests.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from functools import partial

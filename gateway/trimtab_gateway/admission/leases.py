@@ -4,8 +4,6 @@ A lease covers one request at a time. Any other request is an ordinary one, and 
 workers then take no new jobs, so few requests can need two slots.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

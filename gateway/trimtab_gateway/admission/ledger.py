@@ -7,8 +7,6 @@ The limit is derived from the servers that serve. A request on any other server,
 therefore extends the limit by its own slot, up to the policy's `concurrency.max`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from math import inf

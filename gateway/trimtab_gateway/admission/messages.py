@@ -1,7 +1,5 @@
 """What clients and operators are told about requests that were refused for load. This module is pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 

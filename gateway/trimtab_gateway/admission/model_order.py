@@ -4,8 +4,6 @@ The requests are visited in their usual order. One whose model is on a busy serv
 than a load. One that needs a load first lets later requests use the models that the free servers hold.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

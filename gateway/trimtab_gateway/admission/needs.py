@@ -1,7 +1,5 @@
 """What a request that is subject to admission control has to wait for. This module is pure."""
 
-from __future__ import annotations
-
 from trimtab.contract import Admission
 from trimtab_gateway.admission.holding import holds_for_models, holds_submission, holds_tasks
 from trimtab_gateway.admission.ledger import Ledger

@@ -3,8 +3,6 @@
 Envoy sends a request for an unknown address to any other server, whose slots may all be taken.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from trimtab_gateway.admission.cold_start import ACK_TIMEOUT_SECONDS

@@ -1,7 +1,5 @@
 """The stages of admission, as a request's handler sees them: the wait for a cold start, and the wait for a permit."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import NoReturn, Protocol, Self

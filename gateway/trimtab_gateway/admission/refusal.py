@@ -4,8 +4,6 @@ As in CoDel (RFC 8289), a queue that drains is a burst, and only one that stands
 may be late, but none is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import inf
 

@@ -3,8 +3,6 @@
 One rule applies to all requests. The classes of traffic differ only in their limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -1,7 +1,5 @@
 """Where a waiting request has room, or why it has none. This module changes no request, and does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from math import inf

@@ -1,7 +1,5 @@
 """What gateways tell each other about the models that they have last sent to each server. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from trimtab_gateway.pool.pool import Pool

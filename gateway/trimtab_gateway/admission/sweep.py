@@ -1,7 +1,5 @@
 """Which engines a round searches for room, so that it costs the same on any fleet. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.pool import Pool

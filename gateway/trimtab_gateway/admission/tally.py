@@ -4,8 +4,6 @@ A job, or a worker's request with a lease, is not counted: the controller alread
 is pure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import inf
 

@@ -3,8 +3,6 @@
 Each gateway judges by its own requests, because shares, unlike counts, are about the same at all of them.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """The terms on which a service admits a request: its rules, class and need. This module is pure."""
 
-from __future__ import annotations
-
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.holding import holds_for_models

@@ -1,7 +1,5 @@
 """Names what holds the requests that a round has left waiting. This module does no I/O, and decides nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from operator import attrgetter
 

@@ -1,7 +1,5 @@
 """How long a request may wait, and where it stands among the claims for slots. This module is pure."""
 
-from __future__ import annotations
-
 from math import inf
 
 from trimtab.contract import Admission

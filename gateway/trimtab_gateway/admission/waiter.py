@@ -1,7 +1,5 @@
 """One request's passage through admission, from its arrival until its response ends."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, StrEnum

@@ -5,8 +5,6 @@ this needs no session id. The idea is that of ThunderAgent (arXiv 2602.13692) an
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 These count the running requests directly. The learner would have to wait for answers, whose lengths vary widely.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Protocol
 

@@ -4,8 +4,6 @@ The order of the responses gives a lower bound: a request has run beside those t
 law gives the rest: the slots are the throughput behind a queue, times the latency without one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from math import ceil, exp, inf, sqrt

@@ -8,8 +8,6 @@ A request's load is only an estimate. The other gateways' counts lag, and a requ
 counted on the wrong server until its response. So refusals and successes at one load are weighed against each other.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """How much one engine can take, how that is known, and how much of it is in use. This module is pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from math import ceil, inf

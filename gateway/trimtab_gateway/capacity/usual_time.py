@@ -1,7 +1,5 @@
 """Tells responses that have used a slot from those that were too quick, such as cache hits. This module is pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import fmean
 

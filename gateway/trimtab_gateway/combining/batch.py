@@ -1,7 +1,5 @@
 """A batch of similar parts, and the division of its response."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple

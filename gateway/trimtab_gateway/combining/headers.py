@@ -1,7 +1,5 @@
 """Which headers must be equal within a batch, and which of them the server and the members get."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """How large a server's batches on one route may be, and how long they may take. Times are monotonic."""
 
-from __future__ import annotations
-
 from math import ceil, inf
 
 MIN_MEMBERS = 2

@@ -1,7 +1,5 @@
 """One request as a possible part of a batch."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Parses the values of options while argparse reads the command line."""
 
-from __future__ import annotations
-
 import argparse
 
 from trimtab.contract import MAX_COMBINE_LIMIT

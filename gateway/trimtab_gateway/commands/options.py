@@ -1,7 +1,5 @@
 """The options of `serve`, `gateway` and `compare`. cli.py imports this for every command, so it imports little."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from typing import Any

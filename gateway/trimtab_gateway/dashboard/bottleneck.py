@@ -1,7 +1,5 @@
 """Names the resource that limits an LLM service. This module is pure, and affects neither routing nor admission."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The dashboard's figures. Recent values are the difference between a counter and an earlier sample of it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter, defaultdict, deque

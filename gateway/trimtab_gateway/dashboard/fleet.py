@@ -1,7 +1,5 @@
 """The dashboard's figures that belong to no single service."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import Any
 

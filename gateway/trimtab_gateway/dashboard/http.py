@@ -1,7 +1,5 @@
 """The gateway's HTTP routes: the dashboard under `PREFIX`, and the metrics at every other path."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The latest reading of the stored jobs, with the history of their backlog."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Mapping

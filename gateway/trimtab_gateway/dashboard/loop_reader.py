@@ -1,7 +1,5 @@
 """Lets another thread read the gateway's state, which only the event loop may touch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """What is shown of a server that loads models on demand. This module is pure."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from trimtab_gateway.pool.health import HealthState

@@ -1,7 +1,5 @@
 """The recent slowest and failed requests, as a viewer may see them. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Limits what the dashboard shows of the tenants' requests and usage. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

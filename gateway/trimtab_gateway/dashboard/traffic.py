@@ -1,7 +1,5 @@
 """Samples of a service's counters, and the traffic between two of them. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from operator import sub

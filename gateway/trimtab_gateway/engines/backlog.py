@@ -3,8 +3,6 @@
 It is a leaky bucket. Each observation gives bounds for its level, and the distance to those bounds corrects the rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from math import inf
 

@@ -1,7 +1,5 @@
 """How fast an engine decodes, from its counters of the inter-token latency (ITL). This module is pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

@@ -5,8 +5,6 @@ that keeps its last k models has to load from a distance of k on. So the respons
 time for each model plus one load time, and the best fit gives both k and that time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass

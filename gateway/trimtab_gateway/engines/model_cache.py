@@ -1,7 +1,5 @@
 """The models that one server holds in memory: by its own report, or else by what it ran last. This module is pure."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass
 from itertools import islice

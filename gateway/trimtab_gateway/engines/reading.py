@@ -1,7 +1,5 @@
 """What a server reports about its load, in the same terms for every kind. None stands for a value that it lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Bytes predict the time of a text or a recording, but not that of a photo that th
 therefore fitted, as time ∝ size^exponent, and all requests count alike unless it is significant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from math import log

@@ -5,8 +5,6 @@ faster first tokens, because the slower ones have waited in its queue. Without s
 the pool's speed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf

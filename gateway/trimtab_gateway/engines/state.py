@@ -4,8 +4,6 @@ A reading lags by a step or two, and comes only twice a second. So the state res
 have in flight, and a reading supplies what those cannot show: direct traffic, the queue, and the growth of the answers.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass
 from math import inf

@@ -4,8 +4,6 @@ A task's end shows in the server's count of its work, in the end of a stream tha
 The jobs process reads the status of its own tasks, and reports their ends.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

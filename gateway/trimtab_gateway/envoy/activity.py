@@ -1,7 +1,5 @@
 """The call in which the bundled Envoy reports that a response with a timeout is not silent."""
 
-from __future__ import annotations
-
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import FirstToken, parse_message
 from trimtab_gateway.grpc.stream import GrpcStream

@@ -1,7 +1,5 @@
 """How a proxy sends bodies to the picker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 

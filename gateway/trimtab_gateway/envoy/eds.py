@@ -1,7 +1,5 @@
 """Envoy's endpoint discovery service (EDS), which publishes the servers of all services to the proxy."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from hashlib import sha256

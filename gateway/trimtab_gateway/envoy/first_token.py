@@ -1,7 +1,5 @@
 """The call in which the bundled Envoy reports a response's first token or id, so that no body passes the picker."""
 
-from __future__ import annotations
-
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import FirstToken, parse_message
 from trimtab_gateway.grpc.stream import GrpcStream

@@ -1,7 +1,5 @@
 """The gRPC health service, with the service names of the Endpoint Picker Protocol."""
 
-from __future__ import annotations
-
 from trimtab_gateway.envoy.protos import HealthCheckRequest, HealthCheckResponse, parse_message
 from trimtab_gateway.grpc.stream import NOT_FOUND, GrpcError, GrpcStream, WatchStream
 from trimtab_gateway.services.directory import Directory

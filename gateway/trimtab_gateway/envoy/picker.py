@@ -1,7 +1,5 @@
 """The state that all ext_proc streams of a process share."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from weakref import WeakSet

@@ -1,7 +1,5 @@
 """The protobuf messages that the gateway exchanges with Envoy, generated from messages.proto, and their helpers."""
 
-from __future__ import annotations
-
 from google.protobuf.message import DecodeError, Message
 
 from trimtab_gateway.envoy.messages_pb2 import (

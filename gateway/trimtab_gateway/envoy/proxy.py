@@ -1,7 +1,5 @@
 """The proxy, as one request's handler sees it: the ext_proc messages that it sends, and the replies that it gets."""
 
-from __future__ import annotations
-
 from binascii import a2b_base64
 from collections.abc import Mapping
 from functools import partial

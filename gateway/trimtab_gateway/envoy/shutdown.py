@@ -4,8 +4,6 @@ Gateways that follow the Inference Extension stream response bodies through the 
 the response. Those calls are drained. The bundled Envoy sends no bodies and fails open, so its calls are not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The call with which the bundled Envoy reports the growing size of a request body, and its end."""
 
-from __future__ import annotations
-
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import UploadSize, parse_message
 from trimtab_gateway.grpc.stream import GrpcStream

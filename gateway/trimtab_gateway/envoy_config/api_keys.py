@@ -1,7 +1,5 @@
 """API keys on the listener. Envoy checks them before any other filter runs, so the picker need not be alive."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Has Envoy show the picker whole requests, but only while a service combines them, since they may hold a key."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

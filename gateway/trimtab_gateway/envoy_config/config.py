@@ -1,7 +1,5 @@
 """Envoy's parsed configuration, and the folder from which Envoy reads it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

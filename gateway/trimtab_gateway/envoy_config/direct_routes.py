@@ -3,8 +3,6 @@
 Each is a copy of a shipped route with a narrower match, so it keeps that route's timeouts and retries.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The interface of an optional feature, and the task that keeps the features' files current."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Chooses the interfaces of the ports that `envoy.yaml` opens to any IPv4 address."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from typing import Any

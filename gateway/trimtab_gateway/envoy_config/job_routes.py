@@ -4,8 +4,6 @@ The listener is a copy of the clients' one without TLS and keys, on a Unix socke
 path under its tenant's name and role, and no key has to be stored.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Parses the file of API keys. No message quotes the file, because any part of it may be a key. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """TLS on the listener. Envoy gets the certificate as a secret (SDS), so a new one cuts no connection."""
 
-from __future__ import annotations
-
 import base64
 import re
 import ssl

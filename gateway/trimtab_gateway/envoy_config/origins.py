@@ -1,7 +1,5 @@
 """One CORS policy for the whole gateway. A preflight names no model, so no server can answer it for the others."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -3,8 +3,6 @@
 Envoy otherwise routes by itself while the picker is down, and it knows neither a server's profile nor a body's model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lets Envoy call prefill servers. Unlike the picker, it has the request's body and the client's API key."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from trimtab_gateway.envoy.eds import PREFILL_SCRIPT

@@ -1,7 +1,5 @@
 """The access log and the token counts. Envoy writes both in the background, so neither can delay a request."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from trimtab_gateway.envoy.access_log import USAGE_LOG

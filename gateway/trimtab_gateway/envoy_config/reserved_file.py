@@ -1,7 +1,5 @@
 """Replaces a JSON file on a full disk, by alternating between two files that never shrink."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -4,8 +4,6 @@ TCP's keepalive pauses while data is unacknowledged, and Linux then retransmits 
 between retransmissions shortens that. `TCP_USER_TIMEOUT` would too, but it also cuts a live peer that only pauses.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 

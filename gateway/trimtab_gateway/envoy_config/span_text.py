@@ -4,8 +4,6 @@ Envoy copies several request headers into its spans unchecked, and truncates by 
 attribute of the same name, unless the tag's value is empty.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from trimtab_gateway.envoy_config.config import extension

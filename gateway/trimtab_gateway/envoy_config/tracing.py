@@ -1,7 +1,5 @@
 """Envoy's OpenTelemetry spans, configured by the environment variables of the OpenTelemetry SDKs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads the CA certificates that verify model servers and the OTLP collector."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from contextlib import suppress

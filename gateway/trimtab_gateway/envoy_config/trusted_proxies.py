@@ -1,7 +1,5 @@
 """The proxies whose `X-Forwarded-For` names the client. Without any, the client is the connection's peer."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_network
 from typing import Any

@@ -3,8 +3,6 @@
 It is all part of the clusters, so it applies to retries, to requests without the picker, and to copies of a cluster.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

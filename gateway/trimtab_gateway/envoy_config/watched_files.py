@@ -1,7 +1,5 @@
 """Files of the user's that may be replaced, rewritten in place or broken while the gateway runs."""
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from pathlib import Path

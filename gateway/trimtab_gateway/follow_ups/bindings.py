@@ -4,8 +4,6 @@ With Redis, the table there decides, so that all gateways agree at once. The cop
 down, and restores what Redis has lost as the names are used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import OrderedDict

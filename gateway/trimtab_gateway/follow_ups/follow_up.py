@@ -1,7 +1,5 @@
 """The stages in which a request finds the server that has its state, and starts a session if it needs one."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable
 

@@ -1,7 +1,5 @@
 """Decides which server a request's names bind it to. It never guesses between two. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from http import HTTPStatus
 

@@ -1,7 +1,5 @@
 """Records the names that a response issues, before its client can use them."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Iterable, Mapping
 from http import HTTPStatus

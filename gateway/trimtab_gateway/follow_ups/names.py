@@ -1,7 +1,5 @@
 """The names by which a request refers to state, as keys of the table. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

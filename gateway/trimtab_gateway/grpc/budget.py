@@ -1,7 +1,5 @@
 """Admission of large gRPC messages, so that request bodies wait in the proxy and not in the picker's memory."""
 
-from __future__ import annotations
-
 from trimtab_gateway.grpc.stream import GrpcStream
 
 BUDGET_BYTES = 16 << 20

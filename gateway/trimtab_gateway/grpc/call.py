@@ -5,8 +5,6 @@ pass of the event loop. It may await `Call.receive`, a `Promise`, a task or `asy
 coroutine is closed at its current `await`, which exits its context managers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Envoy opens a stream for each request, so the per-stream path is short, and all responses to one read share one write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """The parts of HTTP/2 framing (RFC 9113) and HPACK (RFC 7541) that a gRPC server needs."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from struct import Struct
 

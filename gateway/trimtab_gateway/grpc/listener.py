@@ -1,7 +1,5 @@
 """The TCP listener. With a certificate, one port accepts both TLS and plaintext, told apart by the first byte."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Base classes for gRPC call handlers: one object per stream, which receives messages and sends responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The server's TLS certificate, loaded from files or self-signed at startup. Gateways do not verify it."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The sending side of a gRPC server's HTTP/2 connection: flow control, buffering and batched writes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Finds a generation that its engine has aborted, although the response has status 200. This module is pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Finds out whether the work behind a 2xx response was done, and waits for it if it is a task."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

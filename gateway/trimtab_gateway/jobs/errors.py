@@ -1,7 +1,5 @@
 """The errors of the HTTP interface, in OpenAI's format."""
 
-from __future__ import annotations
-
 import math
 from http import HTTPStatus
 

@@ -1,7 +1,5 @@
 """The stored form of a job and of its result: one line of JSON, and then the body. This module is pure."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The gateway as its jobs process sees it: the picker's services, and Envoy's listener for jobs."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The lane of a job: the jobs of one tenant, model, batch and route pause together. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import NamedTuple

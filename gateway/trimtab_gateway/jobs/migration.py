@@ -4,8 +4,6 @@ Each step can be repeated, and `VERSION` is stored last. Several gateways may th
 one completes a migration that was interrupted. Jobs and results are not converted: `formats.py` reads each version.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """Reads the queues, batches, failures and storage for the picker's dashboard and metrics."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The settings that the picker passes to its jobs process."""
 
-from __future__ import annotations
-
 import signal
 from dataclasses import dataclass, field
 

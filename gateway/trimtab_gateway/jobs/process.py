@@ -1,7 +1,5 @@
 """The jobs process. It reads its options from standard input, and ends with the picker or on SIGTERM."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Remembers the queues and models across restarts, so that a stored job outlasts its service and the flags."""
 
-from __future__ import annotations
-
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.services import Services
 from trimtab_gateway.jobs.storage.store import Storage

@@ -4,8 +4,6 @@ A tunnel that has lost its server answers every path with one page, whereas a mo
 The document itself shows whether a 404 means that the server lacks a route.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import deque

@@ -1,7 +1,5 @@
 """The picker's services, as the jobs process last read them. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

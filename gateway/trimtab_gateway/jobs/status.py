@@ -1,7 +1,5 @@
 """The JSON that describes a job. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The picker's side of jobs: runs the jobs process and any private Redis, and reads the queues for the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

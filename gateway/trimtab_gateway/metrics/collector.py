@@ -1,7 +1,5 @@
 """The picker's Prometheus metrics, which are built from the services' counters for each scrape."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The Prometheus metrics of stored jobs. All gateways on one Redis report the same values, so aggregate with `max`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The Prometheus metrics of the services whose servers load models on demand."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric

@@ -4,8 +4,6 @@ Such a server lists an adapter only after a request has named it, and nothing el
 answer 404. So the gateway makes that first request itself, and clients' requests follow the lists as usual.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

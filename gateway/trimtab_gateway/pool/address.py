@@ -1,7 +1,5 @@
 """Conversion of a service's endpoints to the upstreams by which a proxy knows the servers. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from trimtab_gateway.pool.dns import Resolver

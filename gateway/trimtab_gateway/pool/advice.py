@@ -1,7 +1,5 @@
 """Applies the ranking's advice, such as weights and cache sizes, to the servers that exist. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Tells whether the servers of one service run the same application. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

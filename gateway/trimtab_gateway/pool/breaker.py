@@ -1,7 +1,5 @@
 """One server's circuit breaker, for errors and hangs alike. This module is pure, and its times are monotonic."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -4,8 +4,6 @@ It uses no proxy and follows no `Location`, which could send a key elsewhere. It
 would cost more than parsing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The gateway's copy of the pods, Services and InferencePools of one Kubernetes namespace. This module does no I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from math import inf

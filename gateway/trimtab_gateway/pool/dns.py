@@ -1,7 +1,5 @@
 """Follows the addresses of the servers' host names."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The health of a pool's servers, which decides the order in which they are used. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import islice

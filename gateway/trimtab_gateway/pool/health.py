@@ -4,8 +4,6 @@ Errors and hangs open its breaker, so only requests can show that it has recover
 down, and needs no requests for that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from enum import StrEnum
 from math import inf

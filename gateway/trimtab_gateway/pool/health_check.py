@@ -1,7 +1,5 @@
 """The calls that ask a server whether it is up. The watcher decides when to make them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Explains the empty 403 with which Ollama on loopback refuses a `Host` that is a DNS name."""
 
-from __future__ import annotations
-
 import logging
 from http import HTTPStatus
 from weakref import WeakSet

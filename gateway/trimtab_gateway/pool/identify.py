@@ -7,8 +7,6 @@ A tunnel answers every path with its own page while its server is stopped, and s
 POST routes. Such a blank answer is therefore provisional, and replaces a known identity only with further evidence.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping

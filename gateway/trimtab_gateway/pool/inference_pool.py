@@ -1,7 +1,5 @@
 """Limits another gateway's requests to the pods of the InferencePool that uses this picker. This module does no I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container, Iterable
 

@@ -6,8 +6,6 @@ draining   it was removed or is terminating, so it gets only follow-ups
 gone       it has stopped, or its time for draining is over
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass

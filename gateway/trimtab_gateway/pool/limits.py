@@ -1,7 +1,5 @@
 """A service's slots and limits, resolved from the three settings that can state them. This module is pure."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

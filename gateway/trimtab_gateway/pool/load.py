@@ -1,7 +1,5 @@
 """A server's engine state, summed over its ranks for the metrics and the dashboard. This module is pure."""
 
-from __future__ import annotations
-
 from math import inf
 
 from trimtab_gateway.capacity.record import SlotUsage, Source

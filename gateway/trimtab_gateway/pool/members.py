@@ -1,7 +1,5 @@
 """Which servers a pool has, and their addresses. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The interface of a membership source, which says which servers a service has, and the two simple sources."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter

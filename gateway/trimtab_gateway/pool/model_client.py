@@ -1,7 +1,5 @@
 """Asks a model server for its list of models and its profile, and to load an adapter."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -4,8 +4,6 @@ A server is asked for its models when it appears. After that it is asked only wh
 servers count the call as a request, which would keep an idle service from scaling to zero.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

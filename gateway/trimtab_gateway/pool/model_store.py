@@ -1,7 +1,5 @@
 """The task that keeps a service's model names in Redis, for gateways that start while it is scaled to zero."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Which of a service's servers have which models. This module is pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property

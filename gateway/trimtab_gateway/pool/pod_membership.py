@@ -10,8 +10,6 @@ Only the controller can see that a pod serves another model or none. So one that
 long time is left out here too.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A reading costs vLLM 7 ms in the process that streams its tokens, so all gateway
 about twice a second. Each reads in proportion to its share of the server's requests, which needs no coordination.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from trimtab_gateway.engines.state import VALID_SECONDS, EngineState

@@ -3,8 +3,6 @@
 A failed reading says nothing about a server's health. The last good one expires, which leaves the gateways' own counts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

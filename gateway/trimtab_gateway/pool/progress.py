@@ -4,8 +4,6 @@ Envoy closes a server's connection when the client leaves, so the end of that wo
 therefore answered from the recent response times of the same route. Times are monotonic.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

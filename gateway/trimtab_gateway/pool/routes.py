@@ -1,7 +1,5 @@
 """Classifies one service's requests, by its servers' profiles and else by their responses. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """A server of a pool, and its engines. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum

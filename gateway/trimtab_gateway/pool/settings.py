@@ -1,7 +1,5 @@
 """The one description of a service, whether it comes from flags, a policy file or the ranking. This module is pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Applies the passing of time to a pool, so that its readers need not."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from typing import Protocol

@@ -1,7 +1,5 @@
 """How to reach a server: its addresses, TLS name, `Host`, base path and API key. Envoy and `client` both follow it."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Mapping, Sequence

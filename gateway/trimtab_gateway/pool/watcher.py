@@ -4,8 +4,6 @@ A ready server is probed only after a call to it has failed, because some server
 which would keep an idle service from scaling to zero. A listed URL has no kubelet, so the watcher also connects to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """Which requests can be split between a prefill and a decode server. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A prefill server keeps a prompt's blocks until a decode server reads them, or th
 gateway, and not between the pools: the gateway's own counts bound both queues, with or without an SLO or metrics.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence

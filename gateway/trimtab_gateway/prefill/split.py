@@ -1,7 +1,5 @@
 """One request that may be split, from its admission until its decode server has started it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from http import HTTPStatus
 from math import inf

@@ -1,7 +1,5 @@
 """Builds a `Profile` from a valid YAML document. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """All profiles of a gateway: which one a server has, and which routes a service has."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache

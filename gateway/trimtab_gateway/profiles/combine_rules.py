@@ -1,7 +1,5 @@
 """Where a route has its list of inputs and its list of outputs. This module is pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from trimtab_gateway.profiles.patterns import RoutePattern

@@ -1,7 +1,5 @@
 """Reads and validates a user's profiles."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How a server's JSON shows whether its work was done. This module is pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 The picker, Envoy's routes and its Lua filters all match by them, so a pattern has only what all three can express.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cached_property
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """What the gateway knows about one kind of server. `schema` describes the fields. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

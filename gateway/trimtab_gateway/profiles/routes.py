@@ -1,7 +1,5 @@
 """The classes of routes, and the table that finds a request's route. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The schema of a profile's file. The descriptions become the reference page and the JSON Schema."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal, Self
 

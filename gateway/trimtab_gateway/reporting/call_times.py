@@ -7,8 +7,6 @@ Long inputs take longer and form smaller batches, so one line through all calls 
 Each route, model and power of two of the body's size therefore has its own line.
 """
 
-from __future__ import annotations
-
 from math import sqrt
 
 from trimtab_gateway.request.headers import Request

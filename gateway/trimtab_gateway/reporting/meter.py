@@ -1,7 +1,5 @@
 """Counts one service's inference requests, whether or not it has admission control. This module is pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The task that writes one service's traffic to Redis. No request waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from importlib.resources import files

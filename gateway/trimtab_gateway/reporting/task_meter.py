@@ -1,7 +1,5 @@
 """Counts the time and the outcomes of the tasks that this gateway accounts for. This module is pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from math import inf

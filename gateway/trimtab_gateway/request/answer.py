@@ -1,7 +1,5 @@
 """The responses that the gateway makes itself, without a server. This module is pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any

@@ -1,7 +1,5 @@
 """Collection of request bodies that a proxy streams through the picker, within a shared memory limit."""
 
-from __future__ import annotations
-
 from trimtab.balancer.prompt import MAX_BODY_BYTES
 
 MAX_COLLECTED_BYTES = 32 << 20

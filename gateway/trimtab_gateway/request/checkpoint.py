@@ -1,7 +1,5 @@
 """Finds the model that a request's server must have in memory. It selects no service. This module is pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

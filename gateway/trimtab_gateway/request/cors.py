@@ -3,8 +3,6 @@
 The gateway has no CORS policy of its own. It allows an origin only after a server has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 ALLOW_ORIGIN = "access-control-allow-origin"

@@ -1,7 +1,5 @@
 """Parsing of a complete request body, for the fields that routing needs. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from itertools import chain

@@ -1,7 +1,5 @@
 """What routing needs to know from a request's headers. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Finds the random ids in a URL or a JSON body, on a server without a profile. This module is pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """What the picker adds to a job's response, so that the jobs process can check the work. This module is pure."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple, Self
 

@@ -1,7 +1,5 @@
 """Which models a request names, for a key that is limited to some. This module is pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the event streams and WebSockets that are not work, or that leave no slot for it. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Who may list and control all jobs of a gateway that has no API keys. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from enum import StrEnum

@@ -4,8 +4,6 @@ Envoy keeps a body from its first byte until the response ends, for retries, and
 thus saves no memory, and a body that does not fit is refused.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Hashable
 

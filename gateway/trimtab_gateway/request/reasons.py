@@ -1,7 +1,5 @@
 """Why a request waited, and why it got its server. `docs/requests.md` describes the values. This module is pure."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 MIN_PREPARATION_SECONDS = 0.1

@@ -1,7 +1,5 @@
 """Removes ids, file names and keys from what the dashboard shows of a request. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import unquote
 

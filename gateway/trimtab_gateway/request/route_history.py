@@ -1,7 +1,5 @@
 """What is learned about routes: their response times, ids and models. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The normal form of a service's name. This module is pure."""
 
-from __future__ import annotations
-
 import re
 
 MAX_NAME_CHARACTERS = 63

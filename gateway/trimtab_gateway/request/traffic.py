@@ -1,7 +1,5 @@
 """The classes of traffic. Admission reads a row's columns, and never asks which row it has. This module is pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """A moving average over time. This module is pure."""
 
-from __future__ import annotations
-
 from math import exp
 
 

@@ -1,7 +1,5 @@
 """Child processes that end with the picker."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import logging

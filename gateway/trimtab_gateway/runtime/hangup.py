@@ -1,7 +1,5 @@
 """Tells the two meanings of SIGHUP apart: a request to reread the files, and a terminal that has closed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

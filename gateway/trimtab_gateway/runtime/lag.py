@@ -1,7 +1,5 @@
 """How far the picker is behind, and deadlines that do not blame a server for that."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

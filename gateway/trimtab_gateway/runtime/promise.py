@@ -1,7 +1,5 @@
 """A result for which a request's handler waits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Self
 

@@ -1,7 +1,5 @@
 """Describes a failed call to Redis, with the next step."""
 
-from __future__ import annotations
-
 from redis.exceptions import NoPermissionError
 
 from trimtab._redis_topology import describe_error

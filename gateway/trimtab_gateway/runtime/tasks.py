@@ -1,7 +1,5 @@
 """Helpers for the gateway's background tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

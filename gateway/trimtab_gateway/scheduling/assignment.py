@@ -1,7 +1,5 @@
 """A request in flight on a server, whose outcome feeds that server's health."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from http import HTTPStatus
 from math import inf

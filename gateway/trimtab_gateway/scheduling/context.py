@@ -1,7 +1,5 @@
 """What filters and cost terms know about the request that is being scheduled."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf

@@ -5,8 +5,6 @@ not pile up on one engine. This is a second step after the cost terms, so that i
 term, it would move prompts away from their prefixes until every cache has to hold every prefix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -1,7 +1,5 @@
 """The counters of a scheduler and of a server. Counting is plain arithmetic; metrics are built only for a scrape."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence

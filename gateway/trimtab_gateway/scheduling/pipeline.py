@@ -6,8 +6,6 @@ To add a filter or a cost term, write a module in `filters/` or `costs/`, and ad
 entry also says how the access log names a choice that it has decided.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from importlib import import_module
 from operator import mul

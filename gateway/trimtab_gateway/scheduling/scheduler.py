@@ -1,7 +1,5 @@
 """Assigns requests to the servers of one service, as `pipeline` chooses them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import count
 from random import Random

@@ -1,7 +1,5 @@
 """The cache of a server whose slots each hold their own copy of a prompt, such as llama.cpp or Ollama."""
 
-from __future__ import annotations
-
 from operator import eq
 
 from trimtab.balancer.prompt import BLOCK_ENDS, Prompt

@@ -1,7 +1,5 @@
 """Applies the parts of a key's role that depend on the request's service. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from http import HTTPStatus
 from urllib.parse import unquote

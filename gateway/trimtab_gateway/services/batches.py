@@ -1,7 +1,5 @@
 """The batches into which one service combines its waiting requests."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Finds the service that has the state of a request which names neither a service nor a model."""
 
-from __future__ import annotations
-
 import asyncio
 
 from trimtab_gateway.follow_ups.names import find_cookie, find_names

@@ -1,7 +1,5 @@
 """Decides which services Envoy balances by itself: at the user's request, or while the picker is overloaded."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from math import inf

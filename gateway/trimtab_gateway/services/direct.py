@@ -1,7 +1,5 @@
 """What Envoy is told about a service that it balances without the picker."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """All services of a gateway, by name and by model. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field

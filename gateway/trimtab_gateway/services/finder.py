@@ -3,8 +3,6 @@
 The lookups are in `lookup`. This module orders them, and waits for a body, a model list or a report where needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus

@@ -4,8 +4,6 @@ Their servers are compared as one fleet. The request then belongs to the service
 that service's limit and demand. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.models import context_tokens_of

@@ -5,8 +5,6 @@ gateway then repeats it on the others. Other commands cannot be repeated safely,
 rank or tensors, and a failure halfway could not be undone. They are refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

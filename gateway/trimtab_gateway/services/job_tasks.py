@@ -1,7 +1,5 @@
 """The picker's part in following a job's task, which `jobs.completion` polls. This module does no I/O."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 
 from trimtab_gateway.follow_ups.holders import HOLDER_GONE

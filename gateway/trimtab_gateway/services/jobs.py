@@ -1,7 +1,5 @@
 """What the picker tells the process that stores and forwards jobs. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from http import HTTPStatus
 from math import inf

@@ -1,7 +1,5 @@
 """Answers a request for the models in memory, such as `ollama ps`, for all servers instead of one."""
 
-from __future__ import annotations
-
 import asyncio
 from http import HTTPStatus
 

@@ -1,7 +1,5 @@
 """Decides which service a request is for, and what to answer if there is none. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Requests for a model that no service is known to have. They wait while the servers are asked again."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """How requests ended for their clients: the latency, and the recent slowest and failed requests."""
 
-from __future__ import annotations
-
 import logging
 from bisect import insort
 from collections import deque

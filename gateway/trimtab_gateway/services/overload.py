@@ -3,8 +3,6 @@
 As in CoDel, only a standing queue counts: one request that does not wait shows that a pause or a burst is over.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 MAX_WAIT_SECONDS = 0.1

@@ -1,7 +1,5 @@
 """Follows the controller's list of a namespace's policies, so that adding or removing one needs no restart."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """The services of `trimtab gateway`: one for each policy that its arguments or its namespaces name."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence

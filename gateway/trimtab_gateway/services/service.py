@@ -1,7 +1,5 @@
 """One policy's servers behind the gateway, with everything that routes and admits its requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager

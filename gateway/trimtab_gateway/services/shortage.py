@@ -4,8 +4,6 @@ One more service is woken, in order of name, for each period in which the chosen
 has gained no server. None is woken while a pod of the model is loading. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Logs a service's status line when it changes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

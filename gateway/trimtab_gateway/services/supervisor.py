@@ -1,7 +1,5 @@
 """Starts and stops a gateway's services, for a source that says which are wanted: policies, or listed servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from functools import partial

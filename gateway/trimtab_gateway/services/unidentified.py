@@ -1,7 +1,5 @@
 """A listed server whose models are unknown, which keeps the gateway from guessing. This module is pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from http import HTTPStatus
 

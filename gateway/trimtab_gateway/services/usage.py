@@ -1,7 +1,5 @@
 """The tokens that the servers have reported for each tenant's responses."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

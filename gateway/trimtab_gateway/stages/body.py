@@ -1,7 +1,5 @@
 """What routing keeps of a request's body: its model, its hashed prompts, and how it may be split."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ collects the chunks before it answers the headers. The bundled Envoy sends a sma
 only when asked, as a single message.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Self
 

@@ -4,8 +4,6 @@ The picker sends the batch itself, so that no member's disconnect can cancel it.
 through Envoy alone, so errors, retries and failover are those of a request that was never combined.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from http import HTTPStatus

@@ -4,8 +4,6 @@ Each gRPC call carries one HTTP request, and `handle` takes it through all its s
 raises `Answered`. If the client disconnects, the coroutine is closed, and each `with` releases what it holds.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext, suppress
 
 from trimtab_gateway.admission.leases import is_verified

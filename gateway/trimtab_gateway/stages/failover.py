@@ -1,7 +1,5 @@
 """Decides whether Envoy may repeat a request on another server after a reset connection, a 500 or a 503."""
 
-from __future__ import annotations
-
 from trimtab_gateway.pool.server import Server, Tier
 from trimtab_gateway.profiles.routes import Route
 from trimtab_gateway.request.headers import Request

@@ -1,7 +1,5 @@
 """Tells the proxy how to split a request: as metadata for `prefill.lua`, or as the header of llm-d's sidecar."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Follows a routed request's response through ext_proc, and reports its outcome to the scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from trimtab.integrations.responses_api import ResponseIdScanner

@@ -1,7 +1,5 @@
 """Limits each silence in a response's body. The body passes only the proxy, which reports that it goes on."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from http import HTTPStatus

@@ -4,8 +4,6 @@ Envoy buffers the body while the picker has not answered the headers. `uploads.l
 calls of their own, so the picker needs no copy.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from trimtab_gateway.envoy.proxy import MAX_TOTAL_WAIT_SECONDS, Proxy

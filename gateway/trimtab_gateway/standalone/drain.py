@@ -5,8 +5,6 @@ streams: WebSockets and event streams that are not known to be work. It cannot s
 Envoy's byte counters, and waits when in doubt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

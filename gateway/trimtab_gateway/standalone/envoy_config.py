@@ -1,7 +1,5 @@
 """Adapts the shipped `envoy.yaml` to an Envoy that runs beside the picker on one machine. This module is pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

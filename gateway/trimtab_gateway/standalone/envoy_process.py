@@ -1,7 +1,5 @@
 """Runs Envoy as a child process: starts it, restarts it after a crash, closes its port, and ends it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """What the flags and the policies of `trimtab serve` say about all its services. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """The temporary folder for Envoy's configuration and the Unix sockets."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

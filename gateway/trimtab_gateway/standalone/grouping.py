@@ -6,8 +6,6 @@ An unrecognised server may list whatever is on its disk, so those that share any
 Plain servers form one service, unless the lists at their application's own route differ, as Infinity's may.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """The services of `trimtab serve`, which follow the listed servers as those come and go."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence

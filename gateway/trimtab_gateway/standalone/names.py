@@ -1,7 +1,5 @@
 """Parses `NAME=URL,URL`, and works out which services such entries form. This module is pure."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable

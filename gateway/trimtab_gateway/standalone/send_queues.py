@@ -3,8 +3,6 @@
 They are lost if Envoy exits and the client then sends anything, as an HTTP/2 client does while it reads.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs the picker and its Envoy until a signal arrives or a successor takes over."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -1,7 +1,5 @@
 """Tells payload from heartbeats by the bytes that all open streams carry together. This module is pure."""
 
-from __future__ import annotations
-
 from collections import deque
 
 WINDOW_SECONDS = 15

@@ -1,7 +1,5 @@
 """A file that lists servers, and may change while the gateway runs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Parses the servers' URLs and the listening address as people type them. This module is pure."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ lacks metrics; scale-up to at most max(2 x replicas, 4); the downscale stabiliza
 the nearest bound from outside [min, max]. Starting pods count as ready.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

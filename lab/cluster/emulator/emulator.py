@@ -10,8 +10,6 @@ Not built on the `kmock` package: kmock 0.8 records requests and replays canned 
 resourceVersion, managedFields, validation or server-side apply, which are just what Trimtab's safety rests on.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fault injection for the emulated API server."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Mapping

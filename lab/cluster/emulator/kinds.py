@@ -1,7 +1,5 @@
 """The resource kinds that the emulator supports, with their defaults and validation rules."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -4,8 +4,6 @@ A field is a path of keys to a leaf. Lists and the structs in `_ATOMIC` are leav
 annotations, owner references and finalizers are tracked. `status` is not tracked.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Label and field selectors, as list requests carry them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

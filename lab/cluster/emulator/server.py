@@ -1,7 +1,5 @@
 """The emulator's HTTP server: it injects faults, routes requests to the store, and returns errors as Status."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -4,8 +4,6 @@ All lists are atomic. On a real server that holds for an HPA's lists, but not fo
 fields are not pruned.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 import uuid

@@ -1,7 +1,5 @@
 """The checks of KEDA's admission webhook."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from lab.cluster.keda.objects import Json, ScaledObject

@@ -1,7 +1,5 @@
 """The replica counts that KEDA sets itself, outside the range of its HPA."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

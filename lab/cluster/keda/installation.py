@@ -5,8 +5,6 @@ release in `*.yaml`. The adapter and the webhook cannot be bound to loopback, so
 that has no other interface.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import socket

@@ -1,7 +1,5 @@
 """The fields of a ScaledObject with KEDA's defaults, and the objects that KEDA derives from it."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The stand-in for KEDA's reconcile loop, scale loops and metrics adapter, on an injected clock."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import Counter

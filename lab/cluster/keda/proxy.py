@@ -1,7 +1,5 @@
 """An HTTP proxy that answers the triggers of real KEDA from a test's `fetch` function, and forwards nothing itself."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Real KEDA behind the interface of the stand-in."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

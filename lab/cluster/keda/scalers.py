@@ -1,7 +1,5 @@
 """KEDA's `prometheus` and `metrics-api` scalers, and the formula of `scalingModifiers`."""
 
-from __future__ import annotations
-
 import ast
 import json
 import operator

@@ -1,7 +1,5 @@
 """vLLM's HTTP API in front of the simulated model server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 Each word of four bytes is one token. Prompts have their full size, because routers treat short prefixes differently.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import string

@@ -4,8 +4,6 @@ It finds cached prefixes in the text of the messages, counting four bytes as one
 tokens. `POST /lab` returns its state, and with `{"failing": true}` makes it answer every new chat request with 503.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -7,8 +7,6 @@ the newest request is preempted, and must later prefill whatever has been evicte
 Consecutive steps that only decode have durations in an arithmetic series, so they are simulated at once.
 """
 
-from __future__ import annotations
-
 from bisect import bisect, bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The limits and step times of a simulated LLM engine."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

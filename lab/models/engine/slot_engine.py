@@ -1,7 +1,5 @@
 """A simulated LLM engine that caches as llama.cpp and Ollama do: each slot holds its own copy of a prompt."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 from operator import eq

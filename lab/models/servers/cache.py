@@ -1,7 +1,5 @@
 """The prefix cache of a simulated model server."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """What clients, load balancers and servers exchange."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

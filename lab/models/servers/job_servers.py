@@ -1,7 +1,5 @@
 """Kinds of plain servers that work off a backlog of jobs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from lab.models.servers.plain import ServerSpec

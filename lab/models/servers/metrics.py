@@ -1,7 +1,5 @@
 """The metrics of a simulated model server, and their rendering under vLLM's names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Model servers, one class for each kind. They use only asyncio's timers, so they run in virtual and in real time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import deque

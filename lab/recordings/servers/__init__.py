@@ -1,7 +1,5 @@
 """The recorded servers. Each module here lists its own in `SERVERS`."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pkgutil import iter_modules
 

@@ -3,8 +3,6 @@
 A seed determines a scene. Tune on one range of seeds, and report another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import fmean, median
 from typing import NamedTuple

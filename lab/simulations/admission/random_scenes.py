@@ -1,7 +1,5 @@
 """Draws a scene from a seed: first its traits, and then sizes with which an idle server meets the SLO."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Mapping
 from dataclasses import replace

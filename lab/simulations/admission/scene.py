@@ -1,7 +1,5 @@
 """A deployment with its clients and its SLO, and how to play it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass

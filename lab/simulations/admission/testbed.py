@@ -1,7 +1,5 @@
 """Simulated servers behind the gateway's hold queue and scheduler, and a request's way through them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

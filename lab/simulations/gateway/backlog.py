@@ -1,7 +1,5 @@
 """An endless backlog of jobs, with a model of the forwarder."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

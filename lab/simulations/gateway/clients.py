@@ -1,7 +1,5 @@
 """Clients that send requests, poll their tasks, retry and give up."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

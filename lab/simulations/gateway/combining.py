@@ -1,7 +1,5 @@
 """Takes the picker's batches to the servers, and checks that no answer is wrong, lost or given twice."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Play random scenes through the gateway's real code in virtual time, beside a model of HAProxy."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 The gateway's timers are exact here, because its promises are in seconds. Small fleets and short runs keep that cheap.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import Any

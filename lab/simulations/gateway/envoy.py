@@ -1,7 +1,5 @@
 """A model of Envoy with the shipped `envoy.yaml`: its retries, and what it reports to the picker."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

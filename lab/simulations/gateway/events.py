@@ -1,7 +1,5 @@
 """Applies a scene's events to its servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

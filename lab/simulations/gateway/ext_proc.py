@@ -1,7 +1,5 @@
 """Envoy's end of an ext_proc stream. It passes serialized messages to the real handler, without HTTP/2."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64encode

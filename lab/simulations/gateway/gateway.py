@@ -1,7 +1,5 @@
 """Builds the real picker from the flags of `trimtab serve`, and puts the model of Envoy in front of it."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Draws a scene and its requests from a seed. Any change to the order of the draws gives every seed another scene."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """What must hold behind any load balancer, as seen from the servers and clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The picker's counts that must return to zero after the last request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from math import ceil

@@ -1,7 +1,5 @@
 """Connects the gateway's own HTTP client to simulated servers, without sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

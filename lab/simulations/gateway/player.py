@@ -1,7 +1,5 @@
 """Plays a scene in virtual time behind the gateway and behind HAProxy, and shrinks a harmed one."""
 
-from __future__ import annotations
-
 import time
 import traceback
 from collections.abc import Callable, Sequence

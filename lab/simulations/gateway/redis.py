@@ -4,8 +4,6 @@ The event loop blocks while Redis runs a command, and delivers the reply one vir
 each write marks the end of its replies, so blocking commands are not supported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Replays a scene in real time, behind the real `trimtab serve` and the real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Summarizes verdicts as text. Every scene has the same weight, and ± is one standard error."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

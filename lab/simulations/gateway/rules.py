@@ -1,7 +1,5 @@
 """The gateway's rules for plain servers, and how `--without` turns each of them off."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from math import inf

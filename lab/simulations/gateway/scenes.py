@@ -1,7 +1,5 @@
 """A scene: the servers, traffic, flags and events of one run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from typing import Any
 

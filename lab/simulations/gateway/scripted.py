@@ -1,7 +1,5 @@
 """Plays given requests on a given fleet in virtual time, for tests and benchmarks that need no random scene."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterable, Sequence

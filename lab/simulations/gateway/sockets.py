@@ -1,7 +1,5 @@
 """Puts simulated servers and clients on loopback sockets, for real load balancers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import closing, suppress

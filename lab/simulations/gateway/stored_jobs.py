@@ -1,7 +1,5 @@
 """Jobs in Redis, which each gateway's real forwarder sends. The HTTP interface and lease renewal are left out."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence

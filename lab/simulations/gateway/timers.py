@@ -1,7 +1,5 @@
 """Slows the gateway's polling in scenes with long requests, where it would take nearly all of the CPU time."""
 
-from __future__ import annotations
-
 from pkgutil import resolve_name
 
 from lab.simulations.gateway.scenes import Scene

@@ -1,7 +1,5 @@
 """The result of a run, and the thresholds by which one is clearly worse than another."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 

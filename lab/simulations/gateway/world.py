@@ -1,7 +1,5 @@
 """Everything in a scene but the load balancer. It runs in virtual and in real time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

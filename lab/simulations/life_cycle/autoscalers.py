@@ -1,7 +1,5 @@
 """Kubernetes' HPA controller and KEDA's operator, each on its own schedule."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from lab.clock import VirtualClock

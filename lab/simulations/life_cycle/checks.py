@@ -1,7 +1,5 @@
 """What must hold in every life cycle. The checks see only the cluster, Redis and the plan's holds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """Requests that follow the ranking, go to the Service, or wait in a queue, and what the servers report of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import count
 from math import inf, nan

@@ -1,7 +1,5 @@
 """The emulator's API without HTTP, one Deployment's pods, and the manifests of its autoscaler."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass

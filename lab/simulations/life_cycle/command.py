@@ -1,7 +1,5 @@
 """Check sleep, wake, pauses and uninstall in random life cycles, under an HPA or KEDA."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from functools import partial

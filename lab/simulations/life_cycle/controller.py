@@ -1,7 +1,5 @@
 """The real controller and `uninstall`. Only its scheduler, its watches and its Prometheus queries are replaced."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Plays a scene in virtual time, and has each step checked."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field

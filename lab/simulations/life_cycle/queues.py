@@ -1,7 +1,5 @@
 """The two queues in Redis: Trimtab's own, through its real scripts, and BullMQ's keys."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """A real Redis whose keys expire in virtual time, and which can refuse the controller."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Draws an autoscaler, a policy, and half an hour of requests and operations from a seed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """An HPA on CPU, whose bounds the controller moves, and which sets a fleet's servers."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Compare the controller's concurrency limit with fixed ones, in random scenes."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import replace
 from functools import partial

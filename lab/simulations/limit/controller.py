@@ -1,7 +1,5 @@
 """The controller's real decisions, from delayed scrapes and the counters of the queue or the gateway."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 from random import Random

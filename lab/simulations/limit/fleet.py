@@ -1,7 +1,5 @@
 """Everything that the limit acts on: the arrivals, the workers or the gateway, and the servers."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import NamedTuple
 

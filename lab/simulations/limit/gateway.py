@@ -1,7 +1,5 @@
 """A gateway's admission control for predictions, with its real detectors of saturation and of overloads."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Random scenes. Their `perInstance` may be too low, right or too high, and their SLO loose, tight or unattainable."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import ceil
 from random import Random

@@ -1,7 +1,5 @@
 """A scene's requests, and what becomes of them."""
 
-from __future__ import annotations
-
 from itertools import count
 from math import inf
 from random import Random

@@ -1,7 +1,5 @@
 """What Prometheus answers for a server, by the presets `fastapi` and `vllm`."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Iterable
 from itertools import accumulate

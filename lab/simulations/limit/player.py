@@ -1,7 +1,5 @@
 """Play a scene on the same requests under the controller, the configured limit, and the best fixed limit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from lab.simulations.limit.controller import Controller

@@ -1,7 +1,5 @@
 """The policy that a user writes for a scene."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lab.simulations.limit.scenes import LimitScene

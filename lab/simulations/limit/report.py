@@ -1,7 +1,5 @@
 """Summarize outcomes by group, and compare them with those of another controller on the same scenes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from math import log, nan, sqrt

@@ -1,7 +1,5 @@
 """The request queue's state in Redis, and the counters that its scripts keep."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """The figures of one run."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from math import inf
 from typing import NamedTuple

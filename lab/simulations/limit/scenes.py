@@ -1,7 +1,5 @@
 """A scene: the servers, their load, and what the user's policy says about them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from math import cos, exp, sin, tau
 from random import Random

@@ -1,7 +1,5 @@
 """The model servers, and the load balancer in front of them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

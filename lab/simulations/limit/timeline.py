@@ -1,7 +1,5 @@
 """Virtual time, without the cost of an asyncio loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count

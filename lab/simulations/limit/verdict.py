@@ -1,7 +1,5 @@
 """The yardstick: a controlled run beside the configured limit and the best fixed one."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from math import sqrt

@@ -1,7 +1,5 @@
 """The queue's workers, with the default retries and their real circuit breaker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 from typing import cast

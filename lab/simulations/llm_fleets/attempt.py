@@ -1,7 +1,5 @@
 """A request's way through one gateway's hold queue and scheduler, without HTTP."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Simulated engines on the gateways' virtual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """Plays an LLM workload through the gateway's code to servers with prefix caches, speeds and data-parallel ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

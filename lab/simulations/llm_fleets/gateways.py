@@ -1,7 +1,5 @@
 """Gateways that share their state as they do through Redis, without HTTP, Redis or a real clock."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

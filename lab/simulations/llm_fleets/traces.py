@@ -11,8 +11,6 @@ An agent trace has one session per line, whose block IDs are local to the sessio
 Both have one block ID for every 512 input tokens or part of them.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """The workloads, and the traffic that each generates from a seed."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterator, Sequence

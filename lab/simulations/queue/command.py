@@ -1,7 +1,5 @@
 """What a worker's backoff saves and costs in random outages and among bad requests, beside its absence."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A discrete-event model of a queue and its workers, which run the real `OutageBackoff`."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Play random scenes through the controller and the readers of its weights."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean, geometric_mean, median

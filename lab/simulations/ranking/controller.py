@@ -1,7 +1,5 @@
 """Run the controller's real `decide` on a scene's policy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

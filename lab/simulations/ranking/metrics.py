@@ -1,7 +1,5 @@
 """Scrape a simulated server, and compute what the queries of the preset `fastapi` would return."""
 
-from __future__ import annotations
-
 from collections import deque
 from copy import copy
 

@@ -1,7 +1,5 @@
 """Play a scene with the controller's weights, equal weights or the true speeds, on the same requests and draws."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Clients that choose a server from the weights, as `docs/redis.md` describes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from itertools import accumulate

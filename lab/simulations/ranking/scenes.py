@@ -1,7 +1,5 @@
 """Draw a fleet, its signals, its readers and one event from a seed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import exp, log
 from random import Random

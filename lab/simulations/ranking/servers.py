@@ -1,7 +1,5 @@
 """Model servers that queue, batch or share a GPU. Work is measured in seconds at speed 1."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from dataclasses import dataclass

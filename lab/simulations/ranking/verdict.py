@@ -1,7 +1,5 @@
 """Judge the controller's weights beside equal weights and the true speeds."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 

@@ -4,8 +4,6 @@ Four simulated vLLM replicas with two GPUs each serve two days of synthetic traf
 few at noon. The history is read from a real Prometheus and saved as `trimtab replay --save` does.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 from datetime import UTC, datetime

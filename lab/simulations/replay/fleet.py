@@ -1,7 +1,5 @@
 """Record a simulated fleet's Prometheus metrics, along with the ground truth for each minute."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 from collections import defaultdict

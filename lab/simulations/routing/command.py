@@ -3,8 +3,6 @@
 A seed determines a scene. Tune on one range of seeds, and report another.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 import subprocess

@@ -3,8 +3,6 @@
 Like `player`, it also runs as a script, through which a later release plays its scenes on this one.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """Draws a scene of ordinary load from a seed: a small fleet that is far from full."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count, islice

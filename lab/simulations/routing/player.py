@@ -4,8 +4,6 @@ Run as a script, it reads pickled scenes from stdin and prints their scores as J
 on this one that way.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """Draws a scene from a seed: an engine, a fleet, and a mix of traffic near its capacity."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import count

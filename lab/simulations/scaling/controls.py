@@ -1,7 +1,5 @@
 """The controls of a scene: a fixed fleet, and a clairvoyant schedule that knows the load and the capacity."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache

@@ -1,7 +1,5 @@
 """The controller as a new user runs it: with the policy that `trimtab init` writes, beside an existing HPA."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

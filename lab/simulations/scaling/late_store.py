@@ -1,7 +1,5 @@
 """A store that receives its samples late, read as the controller reads it."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 from importlib.util import find_spec

@@ -3,8 +3,6 @@
 The step curves of the LLM servers follow published measurements.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -1,7 +1,5 @@
 """The autoscalers to compare: an HPA on CPU, KEDA on requests, an oracle, and Trimtab with its shipped policies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from math import ceil, inf

@@ -1,7 +1,5 @@
 """How long Prometheus' scrape of a simulated server takes, and when it fails."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple

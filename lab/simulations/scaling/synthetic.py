@@ -3,8 +3,6 @@
 They test whether a result generalises beyond one trace. None is fitted to a recorded trace.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from math import exp, pi, sin, sqrt

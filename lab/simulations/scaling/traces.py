@@ -1,7 +1,5 @@
 """A request rate over time."""
 
-from __future__ import annotations
-
 import csv
 from bisect import bisect_right
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Count the failures of gateways that learn slots from refusals and share a delayed Redis, in random scenes."""
 
-from __future__ import annotations
-
 import argparse
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Plays a scene through the real gateways, their job forwarders and Redis."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Random fleets that refuse what exceeds their slots."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

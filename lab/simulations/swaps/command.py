@@ -1,7 +1,5 @@
 """Latency on random fleets that swap models, relative to one FIFO queue, in virtual time and from a cold start."""
 
-from __future__ import annotations
-
 from functools import partial
 from statistics import geometric_mean
 

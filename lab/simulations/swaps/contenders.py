@@ -1,7 +1,5 @@
 """Plays a workload in the simulator: behind the gateway, one FIFO queue, or a hash."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

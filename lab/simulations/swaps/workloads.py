@@ -1,7 +1,5 @@
 """Fleets and traffic with many models of unequal popularity. The unit of time is the mean request."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from itertools import accumulate

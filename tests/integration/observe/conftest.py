@@ -1,7 +1,5 @@
 """Real Prometheus and Redis, and small servers that misbehave. All on free loopback ports."""
 
-from __future__ import annotations
-
 import contextlib
 import http.server
 import json

@@ -1,7 +1,5 @@
 """Reading from a real Prometheus, whose samples are written with their timestamps."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

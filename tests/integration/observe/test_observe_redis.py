@@ -1,7 +1,5 @@
 """Reading published state and queue counters from a real Redis."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

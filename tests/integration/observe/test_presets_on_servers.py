@@ -1,7 +1,5 @@
 """Every preset gives the same values on a real Prometheus, however its server is scraped."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

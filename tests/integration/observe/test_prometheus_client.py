@@ -1,7 +1,5 @@
 """The Prometheus adapter against servers that misbehave."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import socket

@@ -1,7 +1,5 @@
 """A bad Prometheus response affects only the policy that queried it."""
 
-from __future__ import annotations
-
 from urllib.parse import parse_qs, urlsplit
 
 import pytest

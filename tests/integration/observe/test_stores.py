@@ -1,7 +1,5 @@
 """Prometheus-compatible stores, each emulated from its documentation by a proxy in front of a real Prometheus."""
 
-from __future__ import annotations
-
 import re
 import time
 import urllib.error

@@ -1,7 +1,5 @@
 """An in-memory Kubernetes API with an HPA, a Deployment and three pods per policy, some of them malformed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from random import Random

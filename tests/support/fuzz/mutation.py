@@ -1,7 +1,5 @@
 """Generate edge-case JSON values, and mutate JSON documents with them."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Generate policy files: well-behaved ones, and extreme ones that may or may not pass validation."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """A fake Prometheus without a network, whose response bodies go through the real parser."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """Run one fuzzing round: generate policies and responses from a seed, tick the real loop, and check invariants."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

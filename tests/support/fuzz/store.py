@@ -1,7 +1,5 @@
 """An in-memory Redis that stores the controller's writes and returns corrupted values for hostile teams' keys."""
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ The real control loop ticks back to back in this process, with a real Redis and 
 this package. The hostile team corrupts its servers' responses, series, pods, annotations, Redis keys and policy files.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A fleet runs in a closed loop at a light load, which then steps to a multiple of
 requests and the same policy. The result is the time until enough replicas for the new load have been requested.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from math import ceil, inf

@@ -4,8 +4,6 @@ A fleet runs in a closed loop at a light load, which steps to a multiple of its 
 get the same interactive requests and the same policy. A model of the gateway gives the job the spare capacity.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 The gateway with its default flags runs beside a model of least connections.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Services that lose requests, spread them badly or wait for nodes, and the run of a scene on one of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from lab.models.servers.profile import ServerProfile

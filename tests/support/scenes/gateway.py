@@ -4,8 +4,6 @@ Requests wait in arrival order, and clients do not retry. LLM servers are judged
 for overload. Other servers share a concurrency limit.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter, deque
 from dataclasses import replace

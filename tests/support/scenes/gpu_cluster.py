@@ -1,7 +1,5 @@
 """Simulate several models on a fixed number of GPUs: a pod is Pending until its GPUs are free, and stops slowly."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Situations in which the autoscaler runs with the policy that `trimtab init` writes, mostly without token metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean

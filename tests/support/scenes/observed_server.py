@@ -1,7 +1,5 @@
 """Keeps the gateway's real `EngineState` for a simulated server, as one gateway with streamed requests would."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

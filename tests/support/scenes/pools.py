@@ -1,7 +1,5 @@
 """Scale a prefill pool and a decode pool together, while the mix moves between long answers and long prompts."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Scenes that mislead the autoscaler's estimate of the capacity."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from lab.simulations.scaling.profiles import CACHE_BOUND, WORK_UNITS, job_server

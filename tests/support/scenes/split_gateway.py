@@ -3,8 +3,6 @@
 Every request is split. It waits in one queue until both pools have room, which is judged from the servers' true state.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 
 from lab.models.servers.profile import ServerProfile

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from trimtab_common.policy.schema import LoadPolicy

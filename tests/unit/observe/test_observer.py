@@ -1,7 +1,5 @@
 """The observer reads Prometheus, Kubernetes and Redis, and isolates their failures."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Presets: the PromQL queries for common model servers, one YAML file each."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cache

@@ -1,7 +1,5 @@
 """`trimtab init`: discover model servers and write an observe-only policy for each. Writes only to its folder."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

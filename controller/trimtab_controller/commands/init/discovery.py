@@ -1,7 +1,5 @@
 """Read-only discovery of the model servers that Prometheus scrapes, and their grouping into services."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Describe the gateway for the services that `trimtab init` found: where it listens, and how to address each one."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Find the GPU workloads that export no known metrics, and so are measured by the gateway alone."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 

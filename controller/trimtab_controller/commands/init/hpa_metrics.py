@@ -1,7 +1,5 @@
 """Warn of autoscalers that cannot read a metric. They follow a raised minimum, and then never scale down."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from trimtab._project import DOCS

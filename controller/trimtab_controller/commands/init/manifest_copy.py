@@ -3,8 +3,6 @@
 kustomize takes only relative paths, and one into a virtual environment would work on one machine only.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

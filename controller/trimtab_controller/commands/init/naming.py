@@ -1,7 +1,5 @@
 """Derive valid, unique policy names and file names from label values, which may hold anything."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Find the discovered services whose replicas an operator sets, so that `init` proposes no autoscaling for them."""
 
-from __future__ import annotations
-
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError
 from trimtab_common.kubernetes.api_types import Scale, parse_object

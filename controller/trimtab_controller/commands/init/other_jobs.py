@@ -1,7 +1,5 @@
 """Name the jobs that have HTTP metrics but no known model server, and say how to write their policies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from trimtab._project import DOCS

@@ -1,7 +1,5 @@
 """Pair the discovered decode services with their prefill services."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_common.policy.roles import Role

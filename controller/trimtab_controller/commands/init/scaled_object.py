@@ -1,7 +1,5 @@
 """`trimtab init --scaled-object`: generation of KEDA ScaledObjects that scale on in-flight requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from trimtab._project import DOCS

@@ -1,7 +1,5 @@
 """Suggest a first SLO for a discovered service, from the last hour's latencies or else from defaults."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple, TypeGuard
 

@@ -1,7 +1,5 @@
 """Templates for the files that `trimtab init` writes: policies and the kustomize installation."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The options of `trimtab queue`."""
 
-from __future__ import annotations
-
 import argparse
 
 

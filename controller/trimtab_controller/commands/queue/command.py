@@ -1,7 +1,5 @@
 """Runs `trimtab queue`: validates the combination of options, and shows or watches the queues."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

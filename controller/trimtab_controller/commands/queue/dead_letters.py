@@ -1,7 +1,5 @@
 """Lists, requeues and purges dead letters for `trimtab queue`."""
 
-from __future__ import annotations
-
 import base64
 import json
 import sys

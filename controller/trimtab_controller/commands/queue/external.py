@@ -1,7 +1,5 @@
 """Reads the BullMQ queues and plain lists that the policies name, for `trimtab queue`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, fields

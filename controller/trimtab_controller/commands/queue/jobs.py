@@ -1,7 +1,5 @@
 """Lists, retries, cancels and erases HTTP jobs for `trimtab queue`, with the code behind the gateway's API."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Finds the Redis and the queues that `trimtab queue` was asked about."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

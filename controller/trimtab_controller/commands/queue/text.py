@@ -1,7 +1,5 @@
 """The text that `trimtab queue` prints. Names, ids and reasons come from Redis, so none of them is trusted."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The options of `trimtab replay`, and its dispatch to the journal or to Prometheus."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Layout of the line charts in the HTML report of a backtest."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from itertools import accumulate

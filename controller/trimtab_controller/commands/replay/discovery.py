@@ -1,7 +1,5 @@
 """Generation of policies for a backtest, for every model service that ran at some time in the period."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import closing, suppress

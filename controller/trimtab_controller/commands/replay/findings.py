@@ -1,7 +1,5 @@
 """The sentences of a backtest's report. Every number in them is in a table, or compares two cells of one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from trimtab_controller.commands.replay.report import RUN_TITLES, Direction, Report, RunFigures, SloSource

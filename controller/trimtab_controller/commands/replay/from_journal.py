@@ -1,7 +1,5 @@
 """`trimtab replay` with a journal: rerun recorded decisions under the current policy, and show the differences."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator

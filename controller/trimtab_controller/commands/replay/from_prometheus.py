@@ -1,7 +1,5 @@
 """`trimtab replay` without a journal: backtest each policy against its service's history, and print the reports."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Loading of service histories for `trimtab replay`, from Prometheus or from a file written by `--save`."""
 
-from __future__ import annotations
-
 import json
 import sys
 from array import array

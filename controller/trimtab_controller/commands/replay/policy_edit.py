@@ -1,7 +1,5 @@
 """`trimtab replay --write`: changing one value in a policy file, and no other byte."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Progress messages on stderr while `trimtab replay` reads history."""
 
-from __future__ import annotations
-
 import sys
 
 from trimtab_common.errors import DependencyError

@@ -1,7 +1,5 @@
 """The figures of a backtest, rounded once. The text, HTML and JSON reports all take them from here."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

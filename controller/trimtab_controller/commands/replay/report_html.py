@@ -1,7 +1,5 @@
 """`trimtab replay --html`: a self-contained HTML report of the backtests, styled like the dashboard."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import cache

@@ -1,7 +1,5 @@
 """The JSON report of a backtest."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from math import isnan
 from typing import Any

@@ -1,7 +1,5 @@
 """The text report of a backtest."""
 
-from __future__ import annotations
-
 from textwrap import fill
 
 from trimtab_controller.commands.replay.findings import findings, notes, suggestions

@@ -1,7 +1,5 @@
 """Selection of the policies to backtest, of their SLOs, and of the source of their histories."""
 
-from __future__ import annotations
-
 import gzip
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence

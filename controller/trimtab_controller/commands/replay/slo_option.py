@@ -1,7 +1,5 @@
 """The SLO of a backtest: putting a given or derived SLO into a policy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The summary of several services' backtests, with their total."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The tables of a backtest's report: the comparison of the runs, the tried changes, and the basis of the estimates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Parallel backtesting of services. Workers return rendered reports, which need far less memory than results."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The concurrency limit's rule: try a step up or down, and keep it only if it paid."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_common.policy.base import Slo

@@ -1,7 +1,5 @@
 """When a goal may be tried again. Waits are multiples of the trial's duration, so they suit jobs of any length."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_controller.decide.concurrency.context import Context

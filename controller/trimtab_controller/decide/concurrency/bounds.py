@@ -1,7 +1,5 @@
 """The range within which the concurrency limit moves."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from trimtab_common.policy.concurrency_limit import base_limit

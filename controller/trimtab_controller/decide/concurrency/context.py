@@ -1,7 +1,5 @@
 """What the rule knows besides its own state: the policy, the fleet, and the period that has just ended."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from trimtab_common.policy.schema import Spec

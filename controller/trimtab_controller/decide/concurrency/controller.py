@@ -1,7 +1,5 @@
 """Decide the concurrency limit on each tick, from Prometheus, Kubernetes and Redis."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_common.policy.assumed_slo import assume_llm_targets

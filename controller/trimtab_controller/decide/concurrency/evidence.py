@@ -1,7 +1,5 @@
 """Statistics on measurements: pool them, and tell a real difference from noise."""
 
-from __future__ import annotations
-
 from math import hypot, log, sqrt
 from statistics import NormalDist
 

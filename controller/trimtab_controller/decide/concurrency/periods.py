@@ -1,7 +1,5 @@
 """Measure a period from the queue's counters, and from the servers' metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from math import fsum, isfinite

@@ -1,7 +1,5 @@
 """The reasons for changes of the concurrency limit that no trial accounts for."""
 
-from __future__ import annotations
-
 from trimtab_common.policy.concurrency_limit import base_limit
 from trimtab_common.policy.schema import Concurrency
 from trimtab_controller.decide.concurrency.bounds import find_bounds

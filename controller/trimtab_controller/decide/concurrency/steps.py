@@ -1,7 +1,5 @@
 """Choose the next trial: what it is to improve, and which limit it tries."""
 
-from __future__ import annotations
-
 from math import sqrt
 
 from trimtab_controller.decide.concurrency.backoff import find_backoff, is_due

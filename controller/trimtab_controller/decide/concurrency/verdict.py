@@ -5,8 +5,6 @@ alone has bought throughput, and a step down that shortens R in proportion has c
 That does not hold for a limit that gateways keep requests from reaching, so the measured throughput decides there.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from math import expm1, log
 

@@ -1,7 +1,5 @@
 """Divide a number of GPUs among claims, starting from the current grants so that few GPUs move."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum

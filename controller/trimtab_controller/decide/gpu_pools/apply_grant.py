@@ -1,7 +1,5 @@
 """Limit a member's own plan to its grant: the bounds, their guard, a wake, and the number that KEDA reads."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_common.policy.scaling_section import Bound

@@ -1,7 +1,5 @@
 """Divide each GPU pool after its members have decided alone, and limit their plans to their grants."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace

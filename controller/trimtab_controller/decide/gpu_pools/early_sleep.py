@@ -3,8 +3,6 @@
 They do so in the usual way, from the next tick on, so a request that arrives meanwhile keeps them awake.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ The pool is only divided at that size while this moves GPUs to a Pending pod. Af
 are requested again and stay Pending: they make a node autoscaler act, and start as soon as nodes return.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

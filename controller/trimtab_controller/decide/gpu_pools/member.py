@@ -1,7 +1,5 @@
 """Turn a member's own decision, and what is observed about its workload, into a claim."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from trimtab_common.policy.gpu_pool import GpuPoolMembership

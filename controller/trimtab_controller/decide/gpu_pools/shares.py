@@ -1,7 +1,5 @@
 """Describe a pool's division for reports: what each member wants, what it got, and who has the rest."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_controller.decide.gpu_pools.allocation import Grant

@@ -1,7 +1,5 @@
 """Collect what argues for more or fewer replicas, from a learned capacity or from slots. All later steps are shared."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

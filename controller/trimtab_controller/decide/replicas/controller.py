@@ -1,7 +1,5 @@
 """The scaling rule from top to bottom: learn, estimate demand, and choose what to plan for the HPA."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_common.policy.scaling_section import Scaling

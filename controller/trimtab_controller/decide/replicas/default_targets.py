@@ -4,8 +4,6 @@ An HPA follows the highest of its targets, and lowers nothing while it cannot re
 a default could therefore overrule the decision: a model's memory is constant, and a GPU server's CPU often is too.
 """
 
-from __future__ import annotations
-
 from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.schema import Spec

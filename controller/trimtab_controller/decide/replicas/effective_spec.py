@@ -5,8 +5,6 @@ HPA keeps every bound and target that the policy does not name, and gains no met
 own minimum is the floor from which load raises it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from trimtab_common.policy.scaling import ReplicaRange, Steps

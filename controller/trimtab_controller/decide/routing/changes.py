@@ -1,7 +1,5 @@
 """Decide which changes of the weights are worth reporting. Every ranking is published, reported or not."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import fsum, isclose, sqrt
 

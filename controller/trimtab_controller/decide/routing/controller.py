@@ -1,7 +1,5 @@
 """Compute the ranking: each endpoint's state, weight and reason."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from math import fsum, isclose

@@ -1,7 +1,5 @@
 """Eject instances that fail or are slow while the others are not, like Envoy's outlier detection."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import fsum

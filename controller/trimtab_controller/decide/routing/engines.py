@@ -3,8 +3,6 @@
 A server answers 400 to a rank that it does not have, so a count is published only while it is known to be right.
 """
 
-from __future__ import annotations
-
 from trimtab.contract import MAX_ENGINES
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import Member

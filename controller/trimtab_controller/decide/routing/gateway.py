@@ -1,7 +1,5 @@
 """Keep the settings for gateways up to date in a ranking that cannot be renewed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_controller.decide.view import ServiceView

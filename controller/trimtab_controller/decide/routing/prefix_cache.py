@@ -3,8 +3,6 @@
 Clients drop their index of a server's cache whenever its `serving_since` increases, so only a start may increase it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from trimtab_common.signals import Signal

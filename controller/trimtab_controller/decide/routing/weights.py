@@ -1,7 +1,5 @@
 """Turn the speeds of the instances into weights, and give the reason for each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from math import fsum
 from statistics import fmean, median_high, median_low

@@ -4,8 +4,6 @@ A server's latency is modelled as a constant plus an exponential part. A mean an
 one of them, the two extremes give a lowest and a highest share: no exponential part, or no constant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import exp, fsum, log
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Judge each objective by all of a service's requests: those of every server, and with their wait before it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from math import fsum

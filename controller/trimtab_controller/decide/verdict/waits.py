@@ -1,7 +1,5 @@
 """Measure how long requests wait before the servers time them, and how many the gateways have seen to be late."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import fsum

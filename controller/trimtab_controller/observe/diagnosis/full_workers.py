@@ -7,8 +7,6 @@ A mean can also be whole by chance. But with room to spare, it varies with the a
 random requests in a window. Clients with a fixed concurrency, or an exact pace, can look like full workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import isfinite, sqrt
 

@@ -1,7 +1,5 @@
 """Warnings and notices about instances and pods that get no requests, or whose signals have the wrong unit."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 from trimtab_common.endpoints import (

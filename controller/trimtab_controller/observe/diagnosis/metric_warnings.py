@@ -1,7 +1,5 @@
 """The current warnings about metrics that are complete, but probably misleading."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from math import inf
 

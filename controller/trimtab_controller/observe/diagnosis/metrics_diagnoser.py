@@ -1,7 +1,5 @@
 """Explanations of the gaps in one tick's metrics. They become messages, and change no sample's value."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Warnings about metrics that contradict themselves, so that the signals from them are probably wrong."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The functions raise `DependencyError` if Prometheus does not respond.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Warn of HTTP probes that wait behind a blocking server's requests, so that the kubelet takes a busy pod for dead."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Warnings about pods whose prefill or decode role does not fit the policies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from trimtab_common.kubernetes.pods import Pod

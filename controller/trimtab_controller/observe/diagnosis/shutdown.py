@@ -1,7 +1,5 @@
 """Read how the pods of model servers shut down, and describe the settings that will cut requests."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

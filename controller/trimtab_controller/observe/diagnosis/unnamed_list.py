@@ -1,7 +1,5 @@
 """Warn of a plain Redis list that a user takes for the policy's queue, because both have the same name."""
 
-from __future__ import annotations
-
 from trimtab_common.policy.schema import LoadPolicy
 
 

@@ -1,7 +1,5 @@
 """A warning about servers that seem full while nothing shows a wait, as with pushed metrics or a metrics port."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from math import inf, isfinite

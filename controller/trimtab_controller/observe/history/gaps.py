@@ -1,7 +1,5 @@
 """Periods of a history that could not be read, and the messages that report them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The PromQL query for a service's GPUs per replica, from the resources that its pods declare. No I/O."""
 
-from __future__ import annotations
-
 WHOLE_DEVICES = (
     ".+_(com|ai)_gpu",  # NVIDIA, AMD, and other vendors that follow their naming
     "gpu_intel_com_(i915|xe)",

@@ -1,7 +1,5 @@
 """The PromQL query for each column of a service's history. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

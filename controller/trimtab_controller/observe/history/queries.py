@@ -1,7 +1,5 @@
 """Detection of how a service was scraped in the past, which determines the queries for its history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

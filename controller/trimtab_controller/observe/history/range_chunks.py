@@ -1,7 +1,5 @@
 """Splitting of a range query into chunks whose size adapts to what the store can answer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import ceil

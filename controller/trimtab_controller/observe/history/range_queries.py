@@ -1,7 +1,5 @@
 """Reading of a service's per-minute history, and of other ranges, from Prometheus."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Read-only inventory of a cluster's Services, workloads and autoscalers, from which `trimtab init` drafts policies."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Why a workload's pods are not created, according to the FailedCreate Events of its controller."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from datetime import datetime

@@ -4,8 +4,6 @@ A pod that Prometheus or the ranking names is looked up by its name or address. 
 other replicas, and the roster keeps that selector for later ticks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

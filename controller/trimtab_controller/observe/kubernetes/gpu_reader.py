@@ -1,7 +1,5 @@
 """Read the GPUs that the members of a GPU pool hold."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from trimtab_common.policy.gpu_pool import GpuPool, PoolMember

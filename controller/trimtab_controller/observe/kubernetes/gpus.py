@@ -1,7 +1,5 @@
 """Derive the GPUs of a workload and of a ResourceQuota from their Kubernetes objects. Pure."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Each policy's roster from one tick to the next, and its servers between ticks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from trimtab_common.deadline import Deadline

@@ -1,7 +1,5 @@
 """Selectors that keep other teams' pods out of lists and watches. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Notice between ticks when a policy's servers change, by watching their pods."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """The whole manifests of the servers, for checks that need more than a tick keeps of a pod."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ from other pods, such as the workers of a multi-node replica. What it has shown 
 followed while it is down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """The Kubernetes API calls of one tick, which are cached, and stop once the server appears to be down."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """What Kubernetes reported for one policy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """Read who controls a workload. The scale subresource does not show it, so this needs `get` on the workload itself."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from trimtab._clock import Clock

@@ -1,7 +1,5 @@
 """A Prometheus client on top of prometheus-api-client, with timeouts, response size limits and uniform errors."""
 
-from __future__ import annotations
-
 import math
 import re
 import threading

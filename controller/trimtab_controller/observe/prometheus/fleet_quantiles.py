@@ -3,8 +3,6 @@
 An instance's quantile may rest on a few requests, and the mean of such quantiles is not the fleet's.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

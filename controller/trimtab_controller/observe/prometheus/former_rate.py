@@ -1,7 +1,5 @@
 """The request rate before its correction. Only `state_migration` asks, for the unit of a stored capacity."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

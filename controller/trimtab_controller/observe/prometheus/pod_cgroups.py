@@ -1,7 +1,5 @@
 """CPU and memory from kubelets that export no `container` label, as with cri-dockerd: only whole pods are measured."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 

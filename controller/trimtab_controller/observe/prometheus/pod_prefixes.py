@@ -1,7 +1,5 @@
 """Prefixes of a service's pod names, which keep other pods out of a query that must not grow with the fleet. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from trimtab_common.policy.schema import LoadPolicy

@@ -3,8 +3,6 @@
 A probed path may also serve the model. So only its GET requests are left out, and only while the probes explain them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Execution of one tick's queries against one Prometheus server, isolating failures to the affected policies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The result of a Prometheus instant query."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Retries with backoff, for Prometheus queries that have no next tick to repeat them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from math import inf

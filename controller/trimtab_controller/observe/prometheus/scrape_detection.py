@@ -1,7 +1,5 @@
 """Detection of how Prometheus scrapes a service, and rewriting of preset queries to match."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Matching of query results to policies, and classification of each value as fresh, stale, absent or invalid."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Reading of signals from one Prometheus server, with batched queries that suit how each service is scraped."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field

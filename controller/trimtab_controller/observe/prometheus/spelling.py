@@ -1,7 +1,5 @@
 """Metric names as collectors rewrite them: `vllm:x` may become `vllm_x`, and a counter `x` may become `x_total`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ then arrives, and if this happens repeatedly and to several servers. A store tha
 dead server therefore leave the lag as it is, and their samples become stale.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import ceil, isfinite

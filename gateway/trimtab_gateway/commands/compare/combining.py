@@ -1,7 +1,5 @@
 """Decide whether `--combine` should be turned on, and say why. This module is pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`trimtab compare`: check the arguments and the servers, play the rounds, and print the results."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Measure how much a request's result changes when it is combined with others. This module is pure."""
 
-from __future__ import annotations
-
 import base64
 import math
 import struct

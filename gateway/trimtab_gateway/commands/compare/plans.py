@@ -1,7 +1,5 @@
 """Decide what load to send: generated chats that fit the servers' context, or the lines of a file."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ async with open_session() as session:
     results = await play_chats(send, generate_turns(workload, shape_seed=1, text_seed=2), concurrency=4)
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping

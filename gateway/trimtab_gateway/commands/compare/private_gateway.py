@@ -1,7 +1,5 @@
 """Run `trimtab serve` on loopback, in its own process so that it shares no event loop with the load."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

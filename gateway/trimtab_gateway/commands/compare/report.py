@@ -1,7 +1,5 @@
 """Format the results as text. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.commands.compare.verdict import MIN_PAIRS, UNCLEAR, Row, Summary

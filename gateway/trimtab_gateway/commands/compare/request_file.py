@@ -1,7 +1,5 @@
 """Read the user's requests, in the Batch API's format. Unlike a batch, they may stream and have different paths."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

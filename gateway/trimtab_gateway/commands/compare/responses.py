@@ -1,7 +1,5 @@
 """Read a response's outcome from its JSON, or from the events of its stream."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any

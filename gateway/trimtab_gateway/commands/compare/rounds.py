@@ -1,7 +1,5 @@
 """Alternate rounds between the gateway and least-connections balancing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Reach the given servers directly, and check them before any load."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus

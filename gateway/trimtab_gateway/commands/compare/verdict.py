@@ -1,7 +1,5 @@
 """Summarise pairs of rounds, and decide whether the sides differ. This module is pure."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

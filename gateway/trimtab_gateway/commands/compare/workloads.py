@@ -1,7 +1,5 @@
 """Chat workloads, generated from two seeds: one for their shape, and one for their text."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

@@ -1,7 +1,5 @@
 """Feeds the gateway's copy of a namespace from the Kubernetes API."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

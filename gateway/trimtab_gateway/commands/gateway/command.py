@@ -1,7 +1,5 @@
 """`trimtab gateway`: check the arguments, and run the endpoint picker until it is stopped."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

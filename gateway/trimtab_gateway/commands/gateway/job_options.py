@@ -1,7 +1,5 @@
 """Applies the options for jobs over HTTP."""
 
-from __future__ import annotations
-
 import argparse
 import base64
 import re

@@ -1,7 +1,5 @@
 """Applies the options for TLS, API keys, CORS and proxies on the port that clients connect to."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 `serve` imports this module, so it must not import the Kubernetes client.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

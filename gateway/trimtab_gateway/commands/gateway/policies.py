@@ -1,7 +1,5 @@
 """Reads the policy files for the gateway, so that it can start without a ranking."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from functools import partial

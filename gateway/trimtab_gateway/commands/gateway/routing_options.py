@@ -1,7 +1,5 @@
 """Applies the options that describe the servers, and say how requests reach them."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

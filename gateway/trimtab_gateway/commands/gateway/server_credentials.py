@@ -1,7 +1,5 @@
 """Reads the servers' API keys and CAs. Errors are `ValueError`s that never quote a file, as any word may be a key."""
 
-from __future__ import annotations
-
 import logging
 import re
 from pathlib import Path

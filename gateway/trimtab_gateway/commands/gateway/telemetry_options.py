@@ -1,7 +1,5 @@
 """Applies the options for the access log and traces."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -1,7 +1,5 @@
 """Applies the options for how the gateway connects to the servers."""
 
-from __future__ import annotations
-
 import argparse
 import re
 

@@ -1,7 +1,5 @@
 """Says in one line what happens to a service's requests, at the start and after a reload. This module is pure."""
 
-from __future__ import annotations
-
 from trimtab.contract import Balancing
 from trimtab_gateway.admission.messages import describe_slo
 from trimtab_gateway.admission.refusal import PATIENT_WAIT_SECONDS

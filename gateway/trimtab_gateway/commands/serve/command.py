@@ -1,7 +1,5 @@
 """`trimtab serve`: check the arguments, and run the picker and Envoy until they are stopped."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -1,7 +1,5 @@
 """Reads the file or folder of `--policy`, and follows its changes."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Translates the flags of `trimtab serve` into a policy, which is then read like any other. This module is pure."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Sizes Envoy's memory for the machine on which `serve` runs. The shipped limits are those of the pod's container."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Chooses the number of Envoy's worker threads for the machine on which `serve` runs."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from math import ceil

@@ -1,7 +1,5 @@
 """Checks a file or folder of profiles as `--profiles` would read it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The parsers of the pages on which servers report their load. A profile names one as its `load.format`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from functools import partial

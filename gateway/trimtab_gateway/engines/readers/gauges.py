@@ -1,7 +1,5 @@
 """Values that a profile names, in JSON or in Prometheus's format."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 

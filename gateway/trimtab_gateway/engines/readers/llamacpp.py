@@ -1,7 +1,5 @@
 """llama.cpp's `llama-server` in router mode."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Ollama. It reports which models are in memory, but neither its load nor its slots."""
 
-from __future__ import annotations
-
 from trimtab_gateway.engines.readers.parsing import read_entries
 from trimtab_gateway.engines.reading import Reading
 

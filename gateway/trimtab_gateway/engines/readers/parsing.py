@@ -1,7 +1,5 @@
 """Reads single values from a server's metrics or JSON, and tolerates any input."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """SGLang. It has metrics only with `--enable-metrics`, and the label `dp_rank` names the data-parallel rank."""
 
-from __future__ import annotations
-
 from trimtab_gateway.engines.readers.parsing import MAX_REQUESTS, count_ranks, read_samples, sort_ranks, sum_by, to_size
 from trimtab_gateway.engines.reading import EngineReading, Reading, Setup
 

@@ -1,7 +1,5 @@
 """vLLM. Its metrics need no API key, and the label `engine` names the data-parallel rank."""
 
-from __future__ import annotations
-
 from trimtab_gateway.engines.readers.parsing import (
     MAX_COUNTER,
     MAX_REQUESTS,

@@ -1,7 +1,5 @@
 """Answers for the job routes while the storage cannot: before it is open, and during a shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

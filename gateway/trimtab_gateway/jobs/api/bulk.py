@@ -1,7 +1,5 @@
 """The HTTP interface for many jobs at once: list, retry, cancel and erase them, and pause their queues."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container, Mapping
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Who has sent a request, and whose jobs, files and batches they may see and change."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from http import HTTPStatus
 

@@ -1,7 +1,5 @@
 """The ids of new jobs. Without API keys, an id is the only protection of its result, so it must be unpredictable."""
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Bounds the open files that clients can take from the jobs process, so that running jobs keep theirs."""
 
-from __future__ import annotations
-
 import asyncio
 
 from aiohttp import web

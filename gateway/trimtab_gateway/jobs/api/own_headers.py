@@ -1,7 +1,5 @@
 """Chooses which of a client's own headers a job stores for its server. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable
 from typing import NamedTuple

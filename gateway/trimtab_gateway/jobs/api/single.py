@@ -1,7 +1,5 @@
 """The HTTP interface of jobs: submit, poll, fetch the result, retry, cancel and erase."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Container

@@ -1,7 +1,5 @@
 """Turns an HTTP request into a job."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The routes `/v1/files` and `/v1/batches`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Moves the outcomes of a batch's lines from their queues into its output files. Every step can be repeated."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from trimtab.queue import Status

@@ -1,7 +1,5 @@
 """The content of uploaded files and of output files."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections import defaultdict

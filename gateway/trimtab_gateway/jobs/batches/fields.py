@@ -1,7 +1,5 @@
 """The options that clients send, and the objects that they get back. This module is pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterable

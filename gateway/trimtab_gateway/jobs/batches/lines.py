@@ -1,7 +1,5 @@
 """Reads the lines of an input file. This module is pure."""
 
-from __future__ import annotations
-
 import io
 import json
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A line moves up behind the earlier lines with which it shares the longest prefix
 routing uses, so lines that share less than one block keep the order of the file.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from hashlib import sha256

@@ -4,8 +4,6 @@ A response that is a file, or that Base64 would enlarge, is kept as it is and fo
 is kept as its line, which takes no more room.
 """
 
-from __future__ import annotations
-
 import base64
 import codecs
 import json

@@ -8,8 +8,6 @@ open_batches                 hash: the number of lines of each batch that has a 
 idempotency:KEY              the id that was created with this key
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import AsyncIterator, Collection

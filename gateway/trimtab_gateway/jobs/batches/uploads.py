@@ -1,7 +1,5 @@
 """Reads the form with which a file is uploaded."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Adds up the tokens that the responses of a batch report. This module is pure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 MAX_TOKENS = 10**9

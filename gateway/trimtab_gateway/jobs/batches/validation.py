@@ -1,7 +1,5 @@
 """Checks the lines of a batch, finds their queues, and applies the limits on unfinished batches."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from http import HTTPStatus

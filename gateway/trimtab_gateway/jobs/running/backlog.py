@@ -1,7 +1,5 @@
 """One queue's lanes, as its forwarder sees them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 

@@ -1,7 +1,5 @@
 """Sends the jobs of one queue through the gateway, and stores their responses."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

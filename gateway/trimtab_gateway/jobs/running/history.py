@@ -1,7 +1,5 @@
 """A job's runs, and what the queue stores about those that failed. This module is pure."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, fields
 from typing import NamedTuple, Self

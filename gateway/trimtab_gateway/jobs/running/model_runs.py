@@ -3,8 +3,6 @@
 The picker chooses a job's server. The runs only keep the open jobs in the proportions for which it needs no load.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

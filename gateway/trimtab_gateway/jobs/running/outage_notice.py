@@ -1,7 +1,5 @@
 """Tells the operator why jobs are not running: in the log, and through Redis in the command and the metrics."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from math import inf

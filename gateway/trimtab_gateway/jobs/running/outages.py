@@ -3,8 +3,6 @@
 A failure is a strike against its job, unless fresh jobs were already failing on that server or on all of them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from math import inf

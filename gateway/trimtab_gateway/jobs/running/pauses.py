@@ -1,7 +1,5 @@
 """Slows a lane to a few trials while its jobs all fail, and delays each retry. It has no clock and does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from math import inf

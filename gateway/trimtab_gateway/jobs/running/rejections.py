@@ -1,7 +1,5 @@
 """Judges whether a server's 404, 405 or 415 is a job's result or an outage. It has no clock and does no I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """Says what kind of outcome an attempt had. `outages` then judges whose fault a failure is. This module is pure."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from http import HTTPStatus
 from typing import NamedTuple

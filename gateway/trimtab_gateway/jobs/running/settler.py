@@ -1,7 +1,5 @@
 """Reports the outcomes of jobs to their queue. Those that end during a round trip share the next, and its disk sync."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

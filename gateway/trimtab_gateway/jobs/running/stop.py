@@ -1,7 +1,5 @@
 """Ends the jobs that are open when the process stops."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 A turn is one job, or a run of jobs for one model where the servers swap models.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

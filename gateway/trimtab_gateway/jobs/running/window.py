@@ -1,7 +1,5 @@
 """How many of a queue's jobs this gateway keeps open, and which start next. This module is pure."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The files that hold large bodies. Each call to the file system runs in a thread, and may raise `OSError`."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging

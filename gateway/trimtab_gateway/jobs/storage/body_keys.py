@@ -5,8 +5,6 @@ HOME:bodies         set: the names of all bodies, by which any gateway can sweep
 HOME:open_bodies    set: those to which their writer may yet store a reference
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """The interface of the two places for large bodies, and the names of those bodies."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import AsyncIterator, Collection

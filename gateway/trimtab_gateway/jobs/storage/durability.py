@@ -1,7 +1,5 @@
 """Refuses new work while a shared Redis would lose it in a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Brings a queue's index up to date with what nothing has told it: expiry, crashes, and requeued jobs."""
 
-from __future__ import annotations
-
 import json
 from math import inf
 

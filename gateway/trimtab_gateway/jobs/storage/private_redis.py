@@ -1,7 +1,5 @@
 """The Redis that `serve --jobs` runs if it is given none."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -6,8 +6,6 @@ still has room for deletions, and for the copy of its data that Redis writes to 
 A shared Redis refuses rankings, limits and traffic reports at `maxmemory`. So work stops before that, too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@
 sends it SIGKILL once the write end, its lifeline, is closed in all processes.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

@@ -3,8 +3,6 @@
 This one rule covers deletion by any client, expiry, duplicate submissions, repeated attempts and crashes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Reports the end of a job or batch to a URL, as specified by Standard Webhooks (standardwebhooks.com)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Makes the stored webhook calls. Each receiver has a lane in their queue, so one that hangs delays no other."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hmac

@@ -1,7 +1,5 @@
 """Decides whether a URL is one that the operator has allowed for webhooks. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from urllib.parse import unquote

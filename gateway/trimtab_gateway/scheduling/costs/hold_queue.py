@@ -1,7 +1,5 @@
 """The cost of waiting behind the requests that a service holds, in a choice between several services."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.server import Engine

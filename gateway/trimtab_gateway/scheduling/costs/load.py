@@ -1,7 +1,5 @@
 """The cost of a request without a prompt: requests in flight, weight, latency and failures."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.server import Engine, ServerPool

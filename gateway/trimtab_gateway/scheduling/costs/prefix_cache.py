@@ -1,7 +1,5 @@
 """The cost of a prompt: its uncached part, the work and requests in flight, and failures."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab.balancer.shared_state import prompt_cost

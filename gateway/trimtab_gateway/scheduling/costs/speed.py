@@ -1,7 +1,5 @@
 """The cost of a prompt on a slower server, such as an older GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.server import Engine

@@ -3,8 +3,6 @@
 Sessions that pause between turns are neither in flight nor in the reported usage, but a new prompt evicts them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.server import Engine

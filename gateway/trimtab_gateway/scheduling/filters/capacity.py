@@ -1,7 +1,5 @@
 """Prefers the servers at which admission control would not hold the request."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.server import Engine

@@ -1,7 +1,5 @@
 """Keeps a request to the servers whose context length fits its prompt and its output."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from trimtab_gateway.pool.server import Engine, ServerPool, Tier

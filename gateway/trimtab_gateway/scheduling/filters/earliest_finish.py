@@ -1,7 +1,5 @@
 """Sends a request to a server that is not an LLM where it will finish first, by the servers' work and speeds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.engines.request_sizes import EQUAL_WORK, SizeModel

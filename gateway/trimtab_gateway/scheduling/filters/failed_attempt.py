@@ -1,7 +1,5 @@
 """Sends a job's next attempt to another server than its last."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.server import Engine

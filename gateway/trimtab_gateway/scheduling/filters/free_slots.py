@@ -5,8 +5,6 @@ ski rental problem, the choice is random: a request moves with the probability (
 nearly always waits for its engine, and a system prompt soon spreads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import sqrt
 

@@ -1,7 +1,5 @@
 """Keeps requests away from servers that are failing, ejected, starting, down or asleep, while there are others."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 

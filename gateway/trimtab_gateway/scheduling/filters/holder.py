@@ -1,7 +1,5 @@
 """Keeps a follow-up to the server that has its state: a task, a session, a file or a stored response."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.server import Engine

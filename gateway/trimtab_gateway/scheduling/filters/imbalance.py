@@ -1,7 +1,5 @@
 """Keeps cache hits from piling requests onto one llama.cpp or Ollama server."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import StatisticsError, fmean, linear_regression
 

@@ -1,7 +1,5 @@
 """Limits the share of servers that may be answering without doing the work. They would win every comparison."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.health import HealthState

@@ -1,7 +1,5 @@
 """Keeps requests away from a KV cache that is filling up, because the engine would preempt or fail answers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.server import Engine

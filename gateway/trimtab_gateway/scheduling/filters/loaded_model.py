@@ -1,7 +1,5 @@
 """Prefers the servers that have the request's model in memory, while a wait for them is shorter than a load."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

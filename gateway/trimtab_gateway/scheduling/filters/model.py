@@ -1,7 +1,5 @@
 """Keeps a request to the servers that have its model, which matters for adapters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.server import Engine

@@ -1,7 +1,5 @@
 """Weighted power-of-d-choices, which keeps clients with stale counts from all choosing the same server."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab.balancer.shared_state import DEFAULT_CHOICES

@@ -1,7 +1,5 @@
 """Session affinity for requests that are not routed by their prompt."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab.balancer.shared_state import endpoint_for_key

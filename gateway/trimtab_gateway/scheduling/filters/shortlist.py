@@ -1,7 +1,5 @@
 """Narrows a large fleet to a few candidates, so that scoring costs the same on any fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain, filterfalse, islice
 from operator import attrgetter

@@ -3,8 +3,6 @@
 The cost alone would leave a session for good on the slow server that has its history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 

@@ -1,7 +1,5 @@
 """Obeys the InferencePool and the subset hint of the Endpoint Picker Protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trimtab_gateway.pool.server import Engine

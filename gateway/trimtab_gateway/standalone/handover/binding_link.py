@@ -1,7 +1,5 @@
 """Replicates the table of follow-ups between two gateways for as long as both run."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

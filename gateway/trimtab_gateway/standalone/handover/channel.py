@@ -1,7 +1,5 @@
 """A connection between two gateways, which carries JSON messages and file descriptors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Claims the addresses of `serve`. They are bound with `SO_REUSEPORT`, so these checks keep a second gateway out."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import sys

@@ -8,8 +8,6 @@
 Further successors wait in the control socket's backlog, for whichever gateway accepts next.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

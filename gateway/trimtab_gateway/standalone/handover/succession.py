@@ -1,7 +1,5 @@
 """Applies handovers to one gateway: that from its predecessor, and that to its successor."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The `sd_notify` protocol, through which a successor becomes the main process of its systemd unit."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,7 +1,5 @@
 """Compare the replica-hours and the SLO of autoscaled fleets with and without `routing.combine`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple

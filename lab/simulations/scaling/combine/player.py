@@ -1,7 +1,5 @@
 """Play a scene with the gateway's real `Batch` and `CallTimes`, and the real `decide()`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache, partial
 from itertools import islice

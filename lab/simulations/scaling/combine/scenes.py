@@ -1,7 +1,5 @@
 """Random scenes for servers that take a list of inputs, but never batch across requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import sin, tau

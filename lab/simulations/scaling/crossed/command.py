@@ -1,7 +1,5 @@
 """Judge whether the autoscaler stays stuck or runs away when several kinds of trouble come together."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from statistics import fmean

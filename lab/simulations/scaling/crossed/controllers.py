@@ -1,7 +1,5 @@
 """The controller of a crossed scene, with the policy of `init`, and what it reads."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Judge whether a fleet was stuck or ran away, from what its clients saw."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import inf

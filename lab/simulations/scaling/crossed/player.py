@@ -1,7 +1,5 @@
 """Play a crossed scene through the real `decide()` and the model of the HPA."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from math import inf

@@ -1,7 +1,5 @@
 """Compare the controller's verdict on the SLO with what the clients saw, in periods of five minutes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Draw a crossed scene from its seed, and tell how many replicas it needs at any time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from enum import StrEnum

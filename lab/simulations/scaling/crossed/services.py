@@ -1,7 +1,5 @@
 """The simulated services of a crossed scene, and what its trouble does to them."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field, replace
 from math import inf

@@ -1,7 +1,5 @@
 """A fleet behind the gateway's admission control, whose real detector decides when the queue is an overload."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from math import inf

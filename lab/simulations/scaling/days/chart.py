@@ -1,7 +1,5 @@
 """Draw the replicas of one day as an SVG. It has its own background, so that it reads on light and dark pages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from math import ceil

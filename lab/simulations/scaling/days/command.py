@@ -4,8 +4,6 @@ Every scaler of a day gets the same requests and the same load balancer. `fixed`
 hindsight, for the fewest replica-hours within the SLO. `fixed-equal` and `keda-equal` may miss only as much as Trimtab.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from itertools import product

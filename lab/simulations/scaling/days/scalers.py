@@ -1,7 +1,5 @@
 """The scalers of a day, and the search for the settings that are chosen in hindsight."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import cache

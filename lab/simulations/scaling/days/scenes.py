@@ -1,7 +1,5 @@
 """The days to simulate: a kind of server, one day of a trace, and the size of its peak."""
 
-from __future__ import annotations
-
 import re
 from argparse import ArgumentTypeError
 from dataclasses import replace

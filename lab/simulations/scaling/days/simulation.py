@@ -1,7 +1,5 @@
 """Run each scaler on one day's requests, either behind a plain load balancer or behind the gateway's queue."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from bisect import bisect
 from collections import deque

@@ -1,7 +1,5 @@
 """The part of Kubernetes' API that the controller uses for one Deployment, in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

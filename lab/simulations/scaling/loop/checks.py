@@ -1,7 +1,5 @@
 """What must hold for a set of scaling scenes."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Play random scenes through the gateway, the controller and a model of the HPA."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from lab.simulations.records import store

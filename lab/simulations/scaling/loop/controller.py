@@ -1,7 +1,5 @@
 """The controller's real observer, decisions and Kubernetes writers, on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """A Deployment's pods, which start slowly, and stop in a ReplicaSet's order within their grace period."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The real picker of `trimtab gateway`, which follows a policy and the simulated pods."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext

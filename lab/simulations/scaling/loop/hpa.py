@@ -1,7 +1,5 @@
 """Runs the HPA model on the stored HPA, with the readings of a metrics-server."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kubernetes.utils import parse_quantity

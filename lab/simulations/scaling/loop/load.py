@@ -1,7 +1,5 @@
 """A scene's clients, and the smallest fixed fleet that would have served them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping

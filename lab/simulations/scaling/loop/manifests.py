@@ -1,7 +1,5 @@
 """What the user has applied to the cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lab.simulations.scaling.loop.scenes import ScalingScene

@@ -1,7 +1,5 @@
 """Plays a scene through the whole loop, until its fleet has scaled down or the holds have passed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The policy that `trimtab init` writes for a scene's cluster, with the edits that its comments name."""
 
-from __future__ import annotations
-
 import re
 
 from lab.process import LabError

@@ -1,7 +1,5 @@
 """A workload, its policy's edits and its load, and how a seed draws them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 from math import ceil, cos, exp, log, tau
 from random import Random

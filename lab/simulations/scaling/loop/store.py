@@ -1,7 +1,5 @@
 """Stands in for Redis between one gateway and the controller. Reports and rankings pass through it as JSON."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Each seed gives one scene of each family. Hours are relative to the smallest fix
 counts only if there is one. A request that a stopping pod cuts is a miss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

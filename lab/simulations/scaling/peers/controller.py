@@ -1,7 +1,5 @@
 """The real `decide()` and the HPA model on a simulated fleet, whose servers have no metrics."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lab.simulations.scaling.init_policy import HPA_CPU_PERCENT, init_document

@@ -1,7 +1,5 @@
 """Simulate servers with slots behind one queue, event by event. A stopping pod has a grace period."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

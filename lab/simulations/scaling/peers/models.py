@@ -1,7 +1,5 @@
 """Models of other autoscalers. They follow the documented rules and defaults, and are not the programs."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from math import ceil, inf

@@ -1,7 +1,5 @@
 """Random scenes for servers with slots: waves, short startups, surges, low traffic and long jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import count

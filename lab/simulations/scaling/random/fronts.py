@@ -1,7 +1,5 @@
 """What may stand in front of a scene's servers: a Service, a gateway without slots, or the Python queue."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable

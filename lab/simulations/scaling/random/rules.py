@@ -3,8 +3,6 @@
 With --slots, the rules and scenes are those of servers with slots, and two of three scenes have a fault.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise

@@ -4,8 +4,6 @@ Each scene is played beside a control with the same servers and load, no queue i
 wait, and quick scrapes. A request is late if its client waits for longer than the SLO.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random

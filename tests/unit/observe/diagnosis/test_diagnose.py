@@ -1,7 +1,5 @@
 """Diagnosis of why a signal has no data."""
 
-from __future__ import annotations
-
 import pytest
 
 from trimtab_controller.observe.diagnosis.missing_metrics import diagnose_missing_metrics

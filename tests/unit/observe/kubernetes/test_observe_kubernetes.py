@@ -1,7 +1,5 @@
 """Reading HPAs, ScaledObjects, workloads and pods from Kubernetes."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

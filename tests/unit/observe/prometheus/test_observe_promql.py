@@ -1,7 +1,5 @@
 """Building, escaping and batching PromQL queries."""
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """Adapting queries to the scrape setup: duplicate scrapes, native histograms and scrape intervals."""
 
-from __future__ import annotations
-
 import pytest
 
 from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval

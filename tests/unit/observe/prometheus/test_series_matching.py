@@ -1,7 +1,5 @@
 """Matching Prometheus series to policies and instances, and classifying their samples."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

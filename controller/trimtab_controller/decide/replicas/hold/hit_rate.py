@@ -4,8 +4,6 @@ A removed replica takes its cache with it, so the others prefill more. A pause a
 measured work.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_controller.decide.replicas.size.floor import Floor, Tick

@@ -5,8 +5,6 @@ adding it, and a new replica stays for some time. Both scaling rules share this 
 removes nothing that the other has kept.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

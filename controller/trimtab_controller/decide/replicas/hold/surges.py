@@ -1,7 +1,5 @@
 """Keep the replicas of a surge that has spent the error budget, since they would be too late for the next one too."""
 
-from __future__ import annotations
-
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
 from trimtab_controller.decide.replicas.measure.traffic_history import span_of, steady_arrivals
 from trimtab_controller.decide.replicas.size.floor import Floor

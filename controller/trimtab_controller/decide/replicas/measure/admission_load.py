@@ -4,8 +4,6 @@ Admission control keeps the servers' latency within the SLO, and caps the CPU us
 HPA scales. Left to those metrics, a full fleet would look healthy, and its capacity would be probed upwards.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import ceil, fsum, sqrt
 

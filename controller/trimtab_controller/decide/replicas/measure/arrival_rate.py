@@ -4,8 +4,6 @@ Arrivals are the completed requests plus the growth of the requests in flight. U
 correct while the servers are saturated or clear a backlog. The requests that gateways hold or refuse are added.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import fsum
 

@@ -4,8 +4,6 @@ Such a fleet is busy at almost any size, because fewer replicas get larger batch
 the largest reachable batches would save. The latency target decides how much of that is planned with.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from trimtab_common.policy.base import Slo

@@ -1,7 +1,5 @@
 """Judge whether a service is calm. A scale-down needs `steps.lowerEvery` of calm without interruption."""
 
-from __future__ import annotations
-
 from trimtab_controller.decide.outliers import failing_error_ratio
 from trimtab_controller.decide.replicas.measure.load import Load, queue_length
 from trimtab_controller.decide.replicas.measure.saturation import why_replicas_did_not_help

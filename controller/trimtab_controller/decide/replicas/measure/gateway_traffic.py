@@ -1,7 +1,5 @@
 """Follow a service's traffic at the gateways, and decide whether that traffic can size its fleet."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import fsum, sqrt
 

@@ -11,8 +11,6 @@
 What a full replica serves is its capacity, whatever was learned about it before.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import fsum
 

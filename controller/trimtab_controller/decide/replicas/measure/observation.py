@@ -1,7 +1,5 @@
 """The input of the capacity model: what one average replica shows in one tick."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Count the requests, jobs and tasks that run or wait now."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from trimtab_controller.decide.replicas.measure.slot_speed import units_per_replica

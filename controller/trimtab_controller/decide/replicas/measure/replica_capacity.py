@@ -5,8 +5,6 @@
 - Within the SLO, it is probed upwards: slowly after an overload and then faster, like the window of TCP CUBIC.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf, sqrt
 

@@ -1,7 +1,5 @@
 """Follow the revisions of a workload's pod template. Another revision may have other GPUs, flags or weights."""
 
-from __future__ import annotations
-
 from math import isclose
 from statistics import fmean
 

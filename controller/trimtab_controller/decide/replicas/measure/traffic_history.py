@@ -1,7 +1,5 @@
 """Keep the gateways' counts over spans of several lengths, and choose the span from which to take a rate."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import fsum, sqrt
 

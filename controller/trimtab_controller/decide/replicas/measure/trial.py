@@ -4,8 +4,6 @@ A server that queues without a metric for it looks like one with a slow dependen
 load per replica tells them apart, so a trial lowers that load by a bounded step, and then compares.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import sqrt
 

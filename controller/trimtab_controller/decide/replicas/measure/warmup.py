@@ -4,8 +4,6 @@ Both timestamps come from Kubernetes, so a controller restart relearns them from
 ready time counts, because readiness can flap.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import ceil
 from statistics import median

@@ -1,7 +1,5 @@
 """Find out what the requests in the workers' queue wait for: replicas, or something that replicas cannot change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import ceil, floor
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Propose minReplicas and maxReplicas. The guards limit these proposals afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 

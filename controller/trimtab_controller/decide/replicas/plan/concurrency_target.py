@@ -4,8 +4,6 @@ By Little's law, the right target is one replica's capacity in requests/s times 
 autoscaler reacts only after the load has risen, so the target also leaves the headroom that the load's history needs.
 """
 
-from __future__ import annotations
-
 from math import ceil, fsum
 
 from trimtab_common.policy.scaling_section import Scaling

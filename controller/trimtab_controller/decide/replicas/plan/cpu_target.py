@@ -4,8 +4,6 @@ Only time spent near the target counts as evidence. An hour with latency headroo
 times a day. Five minutes of SLO violations lower it by a day's worth of points, and block raises for a week.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

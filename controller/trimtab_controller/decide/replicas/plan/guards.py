@@ -5,8 +5,6 @@ rate limits (`reconcileAutoscaler` in Kubernetes' horizontal.go). A bound that c
 therefore starts or stops pods at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Turn the proposed bounds and targets into the changes, holds and single HPA write of a plan."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 

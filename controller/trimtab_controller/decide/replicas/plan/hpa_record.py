@@ -1,7 +1,5 @@
 """Record what the HPA has, and since when. Cooldowns start from what is seen, and not from what was planned."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_controller.decide.replicas.plan.concurrency_target import current_requests_target

@@ -1,7 +1,5 @@
 """The value of `trimtab_desired_replicas`, on which KEDA can scale a workload."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_common.policy.scaling_section import Scaling

@@ -1,7 +1,5 @@
 """Summarize a scaling decision for the GPU pool, which weighs it against those of the other members."""
 
-from __future__ import annotations
-
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.plan import preconditions

@@ -1,7 +1,5 @@
 """The conditions under which an HPA must not be changed or created, and what its status conditions imply."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Keep the needed replicas running when another manager changes the bounds."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_common.policy.scaling_section import Scaling

@@ -4,8 +4,6 @@ Such an HPA still enforces its bounds, so a higher minimum starts replicas. Only
 One that can read its placeholder follows the minimum by itself, and would undo a write within its stabilization window.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_common.policy.scaling_section import Scaling

@@ -6,8 +6,6 @@ a workload that someone else scaled to zero stays there. The steps are the same 
 last write: the workload's replicas, or the number that KEDA reads.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime

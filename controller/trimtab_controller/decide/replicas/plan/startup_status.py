@@ -3,8 +3,6 @@
 A gateway sees only ready pods, so it cannot tell a slow start from a shortage of nodes by itself.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_controller.decide.replicas.measure.warmup import STUCK_WARM_UP_FACTOR

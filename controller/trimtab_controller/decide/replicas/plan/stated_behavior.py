@@ -1,7 +1,5 @@
 """Apply an HPA's `behavior` to the scale-down that Trimtab writes in its place."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from trimtab_controller.decide.view import ServiceView

@@ -1,7 +1,5 @@
 """Name the autoscaler's targets that keep or add replicas which the load does not need."""
 
-from __future__ import annotations
-
 from math import ceil
 
 from trimtab_common.policy.scaling_section import Scaling

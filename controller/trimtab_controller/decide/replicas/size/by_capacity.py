@@ -5,8 +5,6 @@
 The margin covers the trend and the backlog, or the recent peak and its reserve if that is more.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import ceil, fsum, inf
 

@@ -6,8 +6,6 @@ The margin keeps the wait for a slot within the SLO, and covers a rise during on
 If the slots are unknown, the divisor is the measured throughput of a replica, and only a queue adds replicas.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import ceil, sqrt
 from typing import NamedTuple

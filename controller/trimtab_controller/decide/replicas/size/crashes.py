@@ -3,8 +3,6 @@
 Requests that die with their server show in no metric, so a crashing fleet looks healthy and lightly loaded.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

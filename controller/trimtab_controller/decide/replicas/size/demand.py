@@ -1,7 +1,5 @@
 """The demand: the replicas that the arriving load needs. Both ways of sizing a fleet return it in this form."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

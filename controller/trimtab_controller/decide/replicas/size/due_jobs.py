@@ -6,8 +6,6 @@ The time left excludes a replica's warm-up and one job's duration. The result is
 another replica is requested only when it will be busy until the deadline.
 """
 
-from __future__ import annotations
-
 from math import ceil, floor
 
 from trimtab_controller.decide.replicas.size.demand import MAX_REPLICAS

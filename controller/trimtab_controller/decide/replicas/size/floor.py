@@ -1,7 +1,5 @@
 """A lower bound on the replica count with its reason, and what it is computed from."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Forecast how much the arriving work will have risen when a replica that is requested now becomes ready."""
 
-from __future__ import annotations
-
 from trimtab_controller.model.replicas_state import ArrivalsState
 
 TREND_MINUTES = 10

@@ -1,7 +1,5 @@
 """Erlang's C formula: how many slots keep the wait in a common queue short enough."""
 
-from __future__ import annotations
-
 from math import ceil, exp, sqrt
 
 RECURSION_DEVIATIONS = 8.0

@@ -5,8 +5,6 @@ each window, the backtest finds the headroom with which few enough requests woul
 were ready, and takes the cheapest pair. It compares rates with rates, so it needs no replica count and no capacity.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil, fsum, inf
 

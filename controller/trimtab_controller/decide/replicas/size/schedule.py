@@ -5,8 +5,6 @@ full count one warm-up time before the window. Of overlapping windows, the highe
 falls as it does after any peak.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import ceil
 

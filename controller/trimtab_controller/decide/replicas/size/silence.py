@@ -4,8 +4,6 @@ An overload and a network fault look alike until a new replica answers: only in 
 silent. A new replica may also be flooded before its first scrape, so two steps follow without an answer.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -8,8 +8,6 @@ An LLM has no such bound. Full KV caches make it miss the SLO while it still fin
 cannot rise although replicas help.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import ceil
 from statistics import fmean

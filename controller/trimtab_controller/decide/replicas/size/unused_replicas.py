@@ -1,7 +1,5 @@
 """Detect new replicas that get no requests, as when clients keep their connections to the older ones."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import takewhile
 from statistics import fmean

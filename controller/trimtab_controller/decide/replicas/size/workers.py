@@ -4,8 +4,6 @@ If the workers run inside the pods, the running requests rise with the replicas,
 Workers that run elsewhere gain from replicas only while they overfill them, which makes the responses slow.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from trimtab_controller.decide.replicas.measure.load import settling_seconds

@@ -1,7 +1,5 @@
 """The rule for servers with slots, in a closed loop with a simulated fleet."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The admission control of `scaling-days`, on one server with requests of 2 s and an SLO of 20 s."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

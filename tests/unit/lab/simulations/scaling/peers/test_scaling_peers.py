@@ -1,7 +1,5 @@
 """The fleet and the models of the simulation `scaling-peers`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 
