@@ -7,7 +7,7 @@ from support.objects import deployment
 
 from trimtab_controller.commands.plan import plan
 from trimtab_controller.commands.status import status
-from trimtab_controller.scaler.replica_conflict import RESET_WINDOW_SECONDS
+from trimtab_controller.hpa_documents.replica_conflict import RESET_WINDOW_SECONDS
 
 OPERATOR = "model-operator"
 

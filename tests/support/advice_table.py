@@ -17,9 +17,9 @@ GITOPS_PAGE = "docs/gitops.md"
 HPA_PAGE = "docs/hpa.md"
 TROUBLESHOOTING_PAGE = "docs/troubleshooting.md"
 CONTROLLER = "controller/trimtab_controller"
-BUILDERS = f"{CONTROLLER}/scaler/advice.py"
+BUILDERS = f"{CONTROLLER}/hpa_documents/advice.py"
 """The module whose functions `*_command` format commands. Each call of one counts as a write."""
-WRITE_CHECKS = f"{CONTROLLER}/scaler/write_checks.py"
+WRITE_CHECKS = f"{CONTROLLER}/hpa_documents/write_checks.py"
 PRECONDITIONS = f"{CONTROLLER}/decide/replicas/plan/preconditions.py"
 
 _VERBS = (
@@ -64,13 +64,13 @@ PIN_KEDA = Write(TROUBLESHOOTING_PAGE, "paused-replicas=")
 UNPIN_KEDA = Write(TROUBLESHOOTING_PAGE, "paused-replicas-")
 
 ADOPTED_EVENT_PAUSE = Write(f"{CONTROLLER}/act/hpa.py", "PAUSED", "To stop that: ")
-RESTORED_EVENT_PAUSE = Write(f"{CONTROLLER}/scaler/restore.py", "PAUSED", "pause Trimtab first: ")
+RESTORED_EVENT_PAUSE = Write(f"{CONTROLLER}/hpa_documents/restore.py", "PAUSED", "pause Trimtab first: ")
 HOLD_RESUME = Write(WRITE_CHECKS, "pause.by", "to resume: ")
 HOLD_HAND_BACK = Write(WRITE_CHECKS, "namespace, mark)", "To hand it back: ")
 HOLD_HAND_OVER = Write(WRITE_CHECKS, "ADOPT", "(?:then|but first): ")
 HOLD_HAND_OVER_RECREATED = Write(PRECONDITIONS, "ADOPT", "To hand it over: ")
 HOLD_RECREATE = Write(PRECONDITIONS, "kubectl autoscale", "To have it back: ")
-RAISE_AGAIN = Write(f"{CONTROLLER}/scaler/give_back.py", "set_minimum_command", "To raise it again: ")
+RAISE_AGAIN = Write(f"{CONTROLLER}/hpa_documents/give_back.py", "set_minimum_command", "To raise it again: ")
 APPLY_SCALED_OBJECT = Write(f"{CONTROLLER}/commands/init/scaled_object.py", "apply -f", "then ")
 
 TABLE: dict[str, tuple[Write, ...]] = {

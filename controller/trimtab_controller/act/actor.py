@@ -23,13 +23,13 @@ from trimtab_controller.act.policy_index import INDEX, PolicyIndex
 from trimtab_controller.act.publish import PIPELINE_SIZE, Publisher
 from trimtab_controller.act.write_batch import EVENT, HPA, PUBLISH, STATE, Task, WriteBatch, has_effect
 from trimtab_controller.clients.redis import SYSTEM as REDIS
+from trimtab_controller.hpa_documents.parse import INSTALLATION, OWN_MAX, policy_of
+from trimtab_controller.hpa_documents.write_checks import parse_pause
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import HpaView, Snapshot, known
 from trimtab_controller.model.state import PolicyState, retain_only
-from trimtab_controller.scaler.parse import INSTALLATION, OWN_MAX, policy_of
-from trimtab_controller.scaler.write_checks import parse_pause
 
 GRACE_SECONDS = 1.0  # for the last call of a lane to be cut and its outcome to be written down
 GRACE_SHARE = 0.1  # of the time left, if that is less: a short interval has no second to spare

@@ -21,14 +21,14 @@ from trimtab_common.scaler_kinds import BOUNDS, ScalerKind
 from trimtab_controller.act.events import RESTORED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter, Written
 from trimtab_controller.clients.change_feed import ChangeFeed
+from trimtab_controller.hpa_documents.ownership import restricted_to, taken_by
+from trimtab_controller.hpa_documents.parse import field_values, parse_autoscaler
+from trimtab_controller.hpa_documents.restore import restore_reason, restored_spec, within_grant
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import BoundsGuard, HpaWrite
 from trimtab_controller.model.snapshot import HpaView, known
 from trimtab_controller.model.tick import PolicyTick, TickReport
-from trimtab_controller.scaler.ownership import restricted_to, taken_by
-from trimtab_controller.scaler.parse import field_values, parse_autoscaler
-from trimtab_controller.scaler.restore import restore_reason, restored_spec, within_grant
 
 ACTUATOR = "restore"
 WRITE_SECONDS = 5.0

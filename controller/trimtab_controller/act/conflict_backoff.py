@@ -10,9 +10,9 @@ from math import inf
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_controller.hpa_documents.advice import describe_remedy
+from trimtab_controller.hpa_documents.parse import INSTALLATION, MANAGER, field_managers, field_values, is_handed_over
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.advice import describe_remedy
-from trimtab_controller.scaler.parse import INSTALLATION, MANAGER, field_managers, field_values, is_handed_over
 
 REVERT_WINDOW_SECONDS = 600.0
 """A second revert within this time starts a backoff."""

@@ -17,11 +17,11 @@ from trimtab_common.errors import Denied, DependencyError, NotFound
 from trimtab_common.kubernetes.client import FIELD_MANAGER, KubeApi, resource_path
 from trimtab_common.kubernetes.pods import DELETION_COST, OWN_DELETION_COST
 from trimtab_common.policy.schema import LoadPolicy, Mode
+from trimtab_controller.hpa_documents.scale_down import expects_scale_down
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
 from trimtab_controller.model.traffic import EndpointTraffic, Traffic
-from trimtab_controller.scaler.scale_down import expects_scale_down
 
 STATE_COST = 1
 RUNNING_COST = 2

@@ -12,15 +12,10 @@ from trimtab_common.kubernetes.client import FIELD_MANAGER, FieldConflict, KubeA
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.scaler_kinds import HPA, ScalerKind
 from trimtab_controller.act.conflict_backoff import ConflictBackoff
-from trimtab_controller.model.fence import Fence
-from trimtab_controller.model.outcome import Result
-from trimtab_controller.model.plan import HpaWrite
-from trimtab_controller.model.snapshot import HpaSpec, HpaView
-from trimtab_controller.model.state import retain_only
-from trimtab_controller.scaler import give_back, patch
-from trimtab_controller.scaler.advice import annotate_command
-from trimtab_controller.scaler.ownership import restricted_to
-from trimtab_controller.scaler.parse import (
+from trimtab_controller.hpa_documents import give_back, patch
+from trimtab_controller.hpa_documents.advice import annotate_command
+from trimtab_controller.hpa_documents.ownership import restricted_to
+from trimtab_controller.hpa_documents.parse import (
     OWN_MAX,
     PAUSED,
     parse_autoscaler,
@@ -29,6 +24,11 @@ from trimtab_controller.scaler.parse import (
     with_moved,
     with_status,
 )
+from trimtab_controller.model.fence import Fence
+from trimtab_controller.model.outcome import Result
+from trimtab_controller.model.plan import HpaWrite
+from trimtab_controller.model.snapshot import HpaSpec, HpaView
+from trimtab_controller.model.state import retain_only
 
 WRITE_ATTEMPTS = 3
 """Maximum attempts when a write conflicts. Fewer delay more writes by a tick, and more cost API calls."""

@@ -18,11 +18,11 @@ from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_common.scaler_kinds import KINDS
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.act.waker import Waker, steers
+from trimtab_controller.hpa_documents.parse import INSTALLATION, parse_autoscaler_list, policy_of
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.scaler.parse import INSTALLATION, parse_autoscaler_list, policy_of
 
 SETTLE_SECONDS = 60.0
 """How long the policies must be unchanged before HPAs are released, so that replacing a file releases nothing."""

@@ -14,14 +14,14 @@ from trimtab_common.kubernetes.api_types import ApiResources, Scale, parse_objec
 from trimtab_common.kubernetes.client import FIELD_MANAGER, FieldConflict, KubeApi, resource_path
 from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.act.hpa import HpaWriter, Written
+from trimtab_controller.hpa_documents.parse import ASLEEP, policy_of
+from trimtab_controller.hpa_documents.sleep_marks import NO_MARKS, marks_for, record_of
+from trimtab_controller.hpa_documents.write_checks import ownership_objection, parse_pause
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import ScaleWrite
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import ASLEEP, policy_of
-from trimtab_controller.scaler.sleep_marks import NO_MARKS, marks_for, record_of
-from trimtab_controller.scaler.write_checks import ownership_objection, parse_pause
 
 BUILT_IN = ("/apis/apps/", "/api/")
 """Path prefixes of the kinds whose scale subresource supports server-side apply."""

@@ -24,6 +24,10 @@ from trimtab_controller.commands.table import format_number, table
 from trimtab_controller.decide.replicas.plan.preconditions import why_replicas_are_contested
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import build_view
+from trimtab_controller.hpa_documents.parse import ASLEEP
+from trimtab_controller.hpa_documents.patch import describe_target
+from trimtab_controller.hpa_documents.triggers import PLACEHOLDERS
+from trimtab_controller.hpa_documents.write_checks import describe_holder
 from trimtab_controller.model.codec import encode_reading
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code
@@ -40,10 +44,6 @@ from trimtab_controller.model.snapshot import (
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick_record import admission_status
 from trimtab_controller.report.traffic_share import measure_shares
-from trimtab_controller.scaler.parse import ASLEEP
-from trimtab_controller.scaler.patch import describe_target
-from trimtab_controller.scaler.triggers import PLACEHOLDERS
-from trimtab_controller.scaler.write_checks import describe_holder
 
 READ_TIMEOUT_SECONDS = 6.0
 

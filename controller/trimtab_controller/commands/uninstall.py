@@ -29,12 +29,12 @@ from trimtab_controller.act.waker import steers
 from trimtab_controller.clients import state_codec
 from trimtab_controller.clients.redis import connect, redis_errors
 from trimtab_controller.election import lease
+from trimtab_controller.hpa_documents import give_back, own_metric, sleep_marks
+from trimtab_controller.hpa_documents.parse import INSTALLATION, parse_autoscaler_list
 from trimtab_controller.model.fence import ANY_EPOCH, Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler import give_back, own_metric, sleep_marks
-from trimtab_controller.scaler.parse import INSTALLATION, parse_autoscaler_list
 
 TIMEOUT_SECONDS = 120.0
 MAX_RELEASE_ATTEMPTS = 50

@@ -1,9 +1,6 @@
 """Translation of HPA metrics and KEDA triggers into inputs for the simulated HPA."""
 
-from trimtab_controller.hpa_model.replica_calculator import AverageValue, Value
-from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.replay.replica_model import ReplicaMetrics
-from trimtab_controller.scaler.triggers import (
+from trimtab_controller.hpa_documents.triggers import (
     CPU,
     IN_FLIGHT,
     RATE,
@@ -12,6 +9,9 @@ from trimtab_controller.scaler.triggers import (
     display_name,
     parse_trigger,
 )
+from trimtab_controller.hpa_model.replica_calculator import AverageValue, Value
+from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.replay.replica_model import ReplicaMetrics
 
 QUANTITY_NAMES = {CPU: "CPU", RATE: "requests/s", IN_FLIGHT: "running requests", WAIT: "waiting requests"}
 IDLE_CPU_PERCENT = 1.0

@@ -1,5 +1,6 @@
 """Simulation of a service's existing HPA or ScaledObject over identical replicas."""
 
+from trimtab_controller.hpa_documents.triggers import CPU, Trigger
 from trimtab_controller.hpa_model.behavior import History as Remembered
 from trimtab_controller.hpa_model.behavior import parse_behavior
 from trimtab_controller.hpa_model.replica_calculator import Failed, Pod, Replicas, Value
@@ -13,7 +14,6 @@ from trimtab_controller.replay.hpa_metrics import (
 )
 from trimtab_controller.replay.replica_model import ReplicaMetrics, ReplicaModel
 from trimtab_controller.replay.simulator import SimulationState
-from trimtab_controller.scaler.triggers import CPU, Trigger
 
 
 class SimulatedHpa:

@@ -7,10 +7,10 @@ from lab.cluster.keda.executor import Poll, decide_replicas
 from lab.cluster.keda.objects import PAUSED_DIRECTIONS, ScaledObject
 from lab.simulations.life_cycle.cluster import HPAS, NAME, NAMESPACE, OFFICE_HOURS, Cluster
 from lab.simulations.life_cycle.scenes import LifeCycleScene
+from trimtab_controller.hpa_documents.parse import parse_autoscaler
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Failed, Replicas
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
-from trimtab_controller.scaler.parse import parse_autoscaler
 
 MILLI = 1000
 

@@ -26,6 +26,7 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_common.scaler_kinds import HPA, SCALED_OBJECT
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.hpa_documents.triggers import REQUESTS
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, PodMetric, Read, Utilization
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
@@ -43,7 +44,6 @@ from trimtab_controller.model.snapshot import (
     ServiceSnapshot,
 )
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.scaler.triggers import REQUESTS
 
 POLICIES = Path(__file__).parents[3] / "policies"
 CPU_WINDOW_SECONDS = 30.0

@@ -13,8 +13,8 @@ from support.virtual_controller import run_commands_on
 from lab.clock import VirtualClock
 from lab.cluster.emulator.emulator import Emulator
 from lab.prometheus import PrometheusServer
+from trimtab_controller.hpa_documents.triggers import movable_target
 from trimtab_controller.model.snapshot import ResourceTarget
-from trimtab_controller.scaler.triggers import movable_target
 
 pytestmark = pytest.mark.integration
 ROUTER = 'vllm:num_requests_running{server="http://10.0.0.1:8000"} 3\n'

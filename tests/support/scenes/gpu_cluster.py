@@ -13,11 +13,11 @@ from trimtab_common.policy.gpu_pool import GpuPool, GpuPoolMembership
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.gpu_pools.controller import share_gpu_pools
 from trimtab_controller.decide.gpu_pools.member import Decision
+from trimtab_controller.hpa_documents.parse import ORIGINAL
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Metric, Read
 from trimtab_controller.model.gpu_pool import GpuUsage
 from trimtab_controller.model.snapshot import Known
-from trimtab_controller.scaler.parse import ORIGINAL
 
 NEVER = 1e12
 """The startup time of a pod that has no GPUs yet."""

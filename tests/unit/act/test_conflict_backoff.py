@@ -3,7 +3,7 @@
 import pytest
 
 from trimtab_controller.act.conflict_backoff import ConflictBackoff
-from trimtab_controller.scaler.parse import parse_autoscaler
+from trimtab_controller.hpa_documents.parse import parse_autoscaler
 
 
 def live(minimum, *owners, maximum=10, installation="here", policy="models/m"):

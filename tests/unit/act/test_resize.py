@@ -9,10 +9,10 @@ from lab.clock import VirtualClock
 from trimtab_common.deadline import Deadline
 from trimtab_controller.act.hpa import HpaWriter
 from trimtab_controller.act.scale_to_zero import SleepWriter
+from trimtab_controller.hpa_documents.parse import MANAGED_BY, MANAGER, PAUSED, POLICY
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import ScaleWrite
-from trimtab_controller.scaler.parse import MANAGED_BY, MANAGER, PAUSED, POLICY
 
 
 def resize(*, minimum=2, replicas=4, creator=MANAGER, annotations=None, leads=True, **metadata):

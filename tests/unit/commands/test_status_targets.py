@@ -5,8 +5,8 @@ from dataclasses import asdict
 import pytest
 
 from trimtab_controller.commands.status import _format_hpa
+from trimtab_controller.hpa_documents.triggers import CORES_PLACEHOLDER
 from trimtab_controller.model.snapshot import ResourceTarget
-from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER
 
 AUTOSCALER = {"min_replicas": 2, "max_replicas": 10, "current_replicas": 3, "conditions": []} | dict.fromkeys(
     ("foreign_owner", "paused", "asleep_since")

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from trimtab_controller.scaler.give_back import restore_patch
-from trimtab_controller.scaler.parse import parse_autoscaler
+from trimtab_controller.hpa_documents.give_back import restore_patch
+from trimtab_controller.hpa_documents.parse import parse_autoscaler
 
 HPAS = "horizontalpodautoscalers"
 OWN_MINIMUM = 2

@@ -5,8 +5,8 @@ from trimtab_common.errors import DependencyError
 from trimtab_common.kubernetes.api_types import Scale, parse_object
 from trimtab_common.kubernetes.client import KubeApi, resource_path
 from trimtab_controller.commands.init.discovery import DiscoveredService
+from trimtab_controller.hpa_documents import replica_conflict
 from trimtab_controller.observe.kubernetes.tick_reader import PLURALS
-from trimtab_controller.scaler import replica_conflict
 
 
 def check_replicas(

@@ -8,9 +8,9 @@ from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_controller.commands.init import templates
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import file_name
+from trimtab_controller.hpa_documents.triggers import movable_target
 from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo
 from trimtab_controller.observe.prometheus.promql import matchers
-from trimtab_controller.scaler.triggers import movable_target
 
 FOLDER = "scaled-objects"
 """The subfolder for ScaledObjects, where the policy loader does not read them."""

@@ -21,6 +21,7 @@ from trimtab_common.settings import Settings
 from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.replay.progress import RetryNotice, show_progress
 from trimtab_controller.commands.replay.workers import BacktestInput
+from trimtab_controller.hpa_documents.triggers import CPU
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, known
 from trimtab_controller.observe.history.gaps import Gap, describe_gaps
@@ -29,7 +30,6 @@ from trimtab_controller.observe.kubernetes.reader import read_kubernetes
 from trimtab_controller.observe.prometheus.promql import matchers
 from trimtab_controller.observe.prometheus.retry import Retrier, connect_for_history
 from trimtab_controller.replay.hpa_metrics import triggers_of
-from trimtab_controller.scaler.triggers import CPU
 
 DAY_SECONDS = 86400
 TIMEOUT_SECONDS = 30.0

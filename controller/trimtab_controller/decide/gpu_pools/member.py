@@ -6,12 +6,12 @@ from trimtab_common.policy.gpu_pool import GpuPoolMembership
 from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.decide.gpu_pools.allocation import Claim
+from trimtab_controller.hpa_documents.write_checks import NOT_PAUSED, Pause, parse_pause
 from trimtab_controller.model.gpu_pool import GpuUsage
 from trimtab_controller.model.plan import Plan, ReplicaNeed
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView, Known, ServiceSnapshot, Unknown, known
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.scaler.write_checks import NOT_PAUSED, Pause, parse_pause
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,11 +31,11 @@ from trimtab_controller.decide.replicas.size.demand import STABILIZATION_SECONDS
 from trimtab_controller.decide.replicas.size.due_jobs import deadline_miss_reason
 from trimtab_controller.decide.replicas.size.floor import Floor, Tick, highest_floor
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.hpa_documents.write_checks import parse_pause
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.snapshot import HpaView, ScaleView
-from trimtab_controller.scaler.write_checks import parse_pause
 
 SUSTAINED_INTERVAL_SHARE = 0.5
 """Pressure counts once it has lasted this share of an interval, so from its second tick on, even if ticks jitter."""

@@ -7,8 +7,8 @@ a default could therefore overrule the decision: a model's memory is constant, a
 from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.schema import Spec
+from trimtab_controller.hpa_documents.triggers import CORES_PLACEHOLDER, RESOURCES
 from trimtab_controller.model.snapshot import HpaView, PodRequests
-from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER, RESOURCES
 
 PLACEHOLDER = CpuTarget.model_construct(target=UNREACHABLE_CPU_PERCENT)
 """Stands in where there is no target, because Kubernetes reads an empty list of metrics as CPU 80 %. It is written in

@@ -12,9 +12,9 @@ from trimtab_common.policy.scaling_section import Demand, Scaling
 from trimtab_common.policy.schema import Spec
 from trimtab_controller.decide.replicas.default_targets import default_targets
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.hpa_documents.parse import original_values, owners_minimum
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import original_values, owners_minimum
 
 ADMISSION_STEPS = Steps.model_validate({"replicas": 4, "percent": 50, "every": "15s"})
 """The default with admission control. It caps the autoscaler's own metric, so the bounds must rise quickly."""

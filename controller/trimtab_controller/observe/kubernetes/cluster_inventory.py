@@ -12,8 +12,8 @@ from trimtab_common.kubernetes.extended_resources import extended_resources
 from trimtab_common.kubernetes.pods import unfinished_pods
 from trimtab_common.policy.roles import ROLE_LABEL
 from trimtab_common.scaler_kinds import HPA, KINDS, ScalerKind
+from trimtab_controller.hpa_documents.parse import parse_autoscaler_list, with_status
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import parse_autoscaler_list, with_status
 
 Raw = Mapping[str, Any]
 Workload = tuple[str, str]

@@ -19,6 +19,9 @@ from trimtab_common.kubernetes.api_types import SYSTEM, ApiResources, Scale, Ser
 from trimtab_common.kubernetes.client import KubeApi, list_or_empty, resource_path
 from trimtab_common.kubernetes.pods import Pod, list_pods_at
 from trimtab_common.scaler_kinds import KINDS, ScalerKind
+from trimtab_controller.hpa_documents.parse import (
+    parse_autoscaler_list,
+)
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import (
     HpaView,
@@ -30,9 +33,6 @@ from trimtab_controller.model.snapshot import (
 from trimtab_controller.observe.kubernetes.creation_failures import FailedCreate, read_failures
 from trimtab_controller.observe.kubernetes.pod_selectors import PodSelector, merge_selectors
 from trimtab_controller.observe.kubernetes.workload_control import read_control
-from trimtab_controller.scaler.parse import (
-    parse_autoscaler_list,
-)
 
 PLURALS = {"Deployment": "deployments", "StatefulSet": "statefulsets"}
 _OUTAGE_ERRORS = (Unreachable, TimedOut, Throttled)

@@ -6,8 +6,8 @@ from trimtab._clock import Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError
 from trimtab_common.kubernetes.client import KubeApi
+from trimtab_controller.hpa_documents.replica_conflict import RESET_WINDOW_SECONDS, is_overridden, parse_control
 from trimtab_controller.model.snapshot import HpaView, WorkloadControl
-from trimtab_controller.scaler.replica_conflict import RESET_WINDOW_SECONDS, is_overridden, parse_control
 
 
 def is_control_needed(hpa: HpaView | None, replicas: int, clock: Clock) -> bool:

@@ -10,6 +10,7 @@ from support.objects import CORES_PLACEHOLDER, utilization
 from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT
 from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling
+from trimtab_controller.hpa_documents.scale_down import expects_scale_down
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import (
     Condition,
@@ -20,7 +21,6 @@ from trimtab_controller.model.snapshot import (
     ScaleView,
     WorkloadControl,
 )
-from trimtab_controller.scaler.scale_down import expects_scale_down
 
 CPU_POD = PodRequests(cpu=True, gpu=False)
 GPU_POD = PodRequests(cpu=True, gpu=True)

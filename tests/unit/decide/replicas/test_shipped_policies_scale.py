@@ -10,12 +10,12 @@ from support.decide.rule_world import Controller, fleet
 from trimtab_common.kubernetes.quantity import parse_quantity
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
+from trimtab_controller.hpa_documents.parse import parse_autoscaler
+from trimtab_controller.hpa_documents.patch import apply_body
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Failed, Pod, PodMetric, PodsAverage, Replicas, Utilization
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
 from trimtab_controller.model.snapshot import Known, PodRequests, QueueView, ScaleView
-from trimtab_controller.scaler.parse import parse_autoscaler
-from trimtab_controller.scaler.patch import apply_body
 
 ROOT = Path(__file__).parents[4]
 CAPACITY_RPS = 100.0

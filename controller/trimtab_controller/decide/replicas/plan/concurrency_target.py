@@ -10,11 +10,11 @@ from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.proposal import Move, TargetMove
 from trimtab_controller.decide.replicas.measure.load import Load, settling_seconds
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.hpa_documents.parse import blocking_owner
+from trimtab_controller.hpa_documents.triggers import REQUESTS
+from trimtab_controller.hpa_documents.write_checks import describe_holder
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ReplicasState
-from trimtab_controller.scaler.parse import blocking_owner
-from trimtab_controller.scaler.triggers import REQUESTS
-from trimtab_controller.scaler.write_checks import describe_holder
 
 FIELD = "requests target"
 MAX_STEP_SHARE = 0.2

@@ -26,12 +26,12 @@ from trimtab_controller.decide.replicas.plan.guards import (
 )
 from trimtab_controller.decide.replicas.plan.surplus import needed_replicas
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.hpa_documents.advice import manifest_warning
+from trimtab_controller.hpa_documents.triggers import CORES_PLACEHOLDER, REQUESTS, RESOURCES
+from trimtab_controller.hpa_documents.write_checks import parse_pause
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, ScaleView
-from trimtab_controller.scaler.advice import manifest_warning
-from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER, REQUESTS, RESOURCES
-from trimtab_controller.scaler.write_checks import parse_pause
 
 
 def adjust_hpa(

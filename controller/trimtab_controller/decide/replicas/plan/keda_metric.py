@@ -9,12 +9,12 @@ from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
 from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.hpa_documents import own_metric
+from trimtab_controller.hpa_documents.patch import running_replicas
+from trimtab_controller.hpa_documents.write_checks import parse_pause
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ReplicasState, SleepBackoff, SleepState
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler import own_metric
-from trimtab_controller.scaler.patch import running_replicas
-from trimtab_controller.scaler.write_checks import parse_pause
 
 STANDBY_LAG_INTERVALS = 0.9
 """A standby publishes a new value within an interval. With a whole one, jitter would cost a request another tick."""

@@ -8,9 +8,9 @@ from trimtab_controller.decide.replicas.plan.keda_metric import policy_minimum
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
 from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.hpa_documents.own_metric import reads_trimtab
 from trimtab_controller.model.plan import ReplicaNeed
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.scaler.own_metric import reads_trimtab
 
 
 def summarize_need(

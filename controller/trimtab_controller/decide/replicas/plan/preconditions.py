@@ -8,12 +8,9 @@ from trimtab_common.scaler_kinds import HPA
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.measure.gateway_traffic import reports_own_rate
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.sample import Absent
-from trimtab_controller.model.snapshot import HpaView, Known, NotAsked, ServiceSnapshot, Unknown, known
-from trimtab_controller.scaler import replica_conflict
-from trimtab_controller.scaler.advice import annotate_command
-from trimtab_controller.scaler.parse import (
+from trimtab_controller.hpa_documents import replica_conflict
+from trimtab_controller.hpa_documents.advice import annotate_command
+from trimtab_controller.hpa_documents.parse import (
     ADOPT,
     MANAGER,
     ORIGINAL,
@@ -22,9 +19,12 @@ from trimtab_controller.scaler.parse import (
     field_values,
     original_values,
 )
-from trimtab_controller.scaler.patch import describe_spec
-from trimtab_controller.scaler.replica_conflict import RESETS_TO_REPORT, Resets
-from trimtab_controller.scaler.write_checks import AMBIGUOUS, describe_condition, ownership_objection
+from trimtab_controller.hpa_documents.patch import describe_spec
+from trimtab_controller.hpa_documents.replica_conflict import RESETS_TO_REPORT, Resets
+from trimtab_controller.hpa_documents.write_checks import AMBIGUOUS, describe_condition, ownership_objection
+from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.sample import Absent
+from trimtab_controller.model.snapshot import HpaView, Known, NotAsked, ServiceSnapshot, Unknown, known
 
 KUBELET_SIGNALS = frozenset({Signal.CPU, Signal.MEMORY})
 """Signals that the kubelet may report for any pod, so they do not prove that the policy's selector is right."""

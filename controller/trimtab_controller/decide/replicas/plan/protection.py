@@ -6,9 +6,9 @@ from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.plan.guards import MAX, MIN, GuardContext
+from trimtab_controller.hpa_documents.restore import restore_reason, restored_spec
 from trimtab_controller.model.plan import BoundsGuard
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.restore import restore_reason, restored_spec
 
 
 def guard_for(minimum: int, maximum: int, signals: ScalingSignals, context: GuardContext) -> BoundsGuard:

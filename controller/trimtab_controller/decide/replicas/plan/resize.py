@@ -17,12 +17,12 @@ from trimtab_controller.decide.replicas.plan.scale_to_zero import REPLICAS
 from trimtab_controller.decide.replicas.plan.stated_behavior import fewest_replicas_allowed
 from trimtab_controller.decide.replicas.plan.surplus import needed_replicas
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.hpa_documents import replica_conflict
+from trimtab_controller.hpa_documents.triggers import CORES_PLACEHOLDER
 from trimtab_controller.model.plan import Actuator, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ResizeRecord
 from trimtab_controller.model.snapshot import HpaView, ScaleView
-from trimtab_controller.scaler import replica_conflict
-from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER
 
 RETRY_UNDONE_SECONDS = 3600.0
 """How long a count stays that a program keeps restoring. Each new attempt may restart pods."""

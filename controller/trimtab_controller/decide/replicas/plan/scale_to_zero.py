@@ -29,6 +29,9 @@ from trimtab_controller.decide.replicas.size import due_jobs, schedule
 from trimtab_controller.decide.replicas.size.floor import Floor, highest_floor
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.hpa_documents import sleep_marks
+from trimtab_controller.hpa_documents.parse import ASLEEP
+from trimtab_controller.hpa_documents.write_checks import parse_pause
 from trimtab_controller.model.plan import Actuator, Change, HpaWrite, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import (
@@ -40,9 +43,6 @@ from trimtab_controller.model.replicas_state import (
     SleepRecord,
 )
 from trimtab_controller.model.snapshot import HpaView, Known, Unknown, known
-from trimtab_controller.scaler import sleep_marks
-from trimtab_controller.scaler.parse import ASLEEP
-from trimtab_controller.scaler.write_checks import parse_pause
 
 REPLICAS = "replicas"
 MAX_ATTEMPTS = 4

@@ -7,12 +7,12 @@ from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.hpa_documents.metric_status import MetricStatus, metric_statuses
+from trimtab_controller.hpa_documents.own_metric import reads_trimtab
+from trimtab_controller.hpa_documents.triggers import RESOURCES
 from trimtab_controller.hpa_model.behavior import parse_tolerance
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.metric_status import MetricStatus, metric_statuses
-from trimtab_controller.scaler.own_metric import reads_trimtab
-from trimtab_controller.scaler.triggers import RESOURCES
 
 
 def needed_replicas(rules: Scaling, signals: ScalingSignals) -> int | None:

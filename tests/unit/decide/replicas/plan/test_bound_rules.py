@@ -20,6 +20,7 @@ from trimtab_controller.decide.replicas.plan.guards import MAX, MIN, GuardContex
 from trimtab_controller.decide.replicas.size import schedule
 from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.decide.replicas.size.unused_replicas import limit_to_running
+from trimtab_controller.hpa_documents.triggers import REQUESTS
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import (
@@ -30,7 +31,6 @@ from trimtab_controller.model.replicas_state import (
     Reserve,
 )
 from trimtab_controller.model.snapshot import ResourceTarget
-from trimtab_controller.scaler.triggers import REQUESTS
 
 SCALING = {"minReplicas": {"from": 2, "to": 12}, "maxReplicas": {"from": 10, "to": 20}, "steps": {"replicas": 3}}
 POLICY = web_policy(SCALING)

@@ -5,10 +5,10 @@ from support.decide.decide_world import instance, policy, scale, snapshot
 from support.objects import scaled_object
 
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.hpa_documents.parse import parse_autoscaler
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import Known
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.scaler.parse import parse_autoscaler
 
 SCHEDULES = {"schedules": [{"name": "office", "from": "08:00", "to": "20:00", "timezone": "UTC", "minReplicas": 4}]}
 REQUESTS = {"requests": {"between": [12, 64]}}

@@ -6,9 +6,7 @@ from typing import Any
 
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.scaler_kinds import FIELDS, HPA
-from trimtab_controller.model.plan import HpaWrite
-from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
-from trimtab_controller.scaler.parse import (
+from trimtab_controller.hpa_documents.parse import (
     INSTALLATION,
     MANAGED_BY,
     MANAGER,
@@ -23,10 +21,12 @@ from trimtab_controller.scaler.parse import (
     original_values,
     policy_annotation,
 )
-from trimtab_controller.scaler.spelling import AS_WRITTEN, live_spellings, original_spellings
-from trimtab_controller.scaler.triggers import PLACEHOLDERS, RESOURCES, movable_target, with_target
-from trimtab_controller.scaler.write_checks import ownership_objection as may_write
-from trimtab_controller.scaler.write_checks import parse_pause
+from trimtab_controller.hpa_documents.spelling import AS_WRITTEN, live_spellings, original_spellings
+from trimtab_controller.hpa_documents.triggers import PLACEHOLDERS, RESOURCES, movable_target, with_target
+from trimtab_controller.hpa_documents.write_checks import ownership_objection as may_write
+from trimtab_controller.hpa_documents.write_checks import parse_pause
+from trimtab_controller.model.plan import HpaWrite
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
 
 
 def apply_body(

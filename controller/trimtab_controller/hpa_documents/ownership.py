@@ -3,8 +3,8 @@
 from collections.abc import Collection
 
 from trimtab_common.scaler_kinds import BOUNDS, FIELDS
+from trimtab_controller.hpa_documents.parse import MANAGER, field_managers, with_moved
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import MANAGER, field_managers, with_moved
 
 
 def restricted_to(view: HpaView, named: Collection[str]) -> HpaView:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from trimtab_controller.scaler.parse import parse_autoscaler
+from trimtab_controller.hpa_documents.parse import parse_autoscaler
 
 ACTIVE = {"type": "ScalingActive", "status": "True", "reason": "ValidMetricFound"}
 CPU = {"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 63, "averageValue": "630m"}}}

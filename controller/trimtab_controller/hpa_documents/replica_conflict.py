@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from trimtab._project import DOCS
 from trimtab_common.kubernetes.api_types import Raw, Workload, parse_object
+from trimtab_controller.hpa_documents.parse import is_run_by_hand
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView, WorkloadControl
-from trimtab_controller.scaler.parse import is_run_by_hand
 
 RESETS_TO_REPORT = 3
 """Resets in a row that count as a conflict. Fewer would report ordinary deployments, and more would report later."""

@@ -10,9 +10,9 @@ from typing import Any
 
 from trimtab_common.kubernetes.quantity import parse_quantity
 from trimtab_common.scaler_kinds import BOUNDS, HPA
+from trimtab_controller.hpa_documents.parse import ORIGINAL, field_values, original_values
+from trimtab_controller.hpa_documents.triggers import REQUESTS, requests_index, requests_text
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import ORIGINAL, field_values, original_values
-from trimtab_controller.scaler.triggers import REQUESTS, requests_index, requests_text
 
 AS_WRITTEN = "asWritten"
 

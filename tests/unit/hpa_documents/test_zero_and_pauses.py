@@ -3,9 +3,9 @@
 import pytest
 from support.objects import hpa, scaled_object
 
-from trimtab_controller.scaler.give_back import copied_marks, obstacle_to_giving_back
-from trimtab_controller.scaler.parse import parse_autoscaler, with_status
-from trimtab_controller.scaler.write_checks import parse_pause
+from trimtab_controller.hpa_documents.give_back import copied_marks, obstacle_to_giving_back
+from trimtab_controller.hpa_documents.parse import parse_autoscaler, with_status
+from trimtab_controller.hpa_documents.write_checks import parse_pause
 
 KEDA = "autoscaling.keda.sh/paused"
 OURS = [{"type": "prometheus", "metadata": {"query": "max(trimtab_desired_replicas)"}}]

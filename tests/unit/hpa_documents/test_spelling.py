@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from trimtab_controller.hpa_documents import give_back, patch
+from trimtab_controller.hpa_documents.parse import parse_autoscaler
 from trimtab_controller.model.plan import HpaWrite
-from trimtab_controller.scaler import give_back, patch
-from trimtab_controller.scaler.parse import parse_autoscaler
 
 ROUNDED = {"minReplicas": 0, "maxReplicas": 100, "requests": 8}
 """What earlier releases recorded for a ScaledObject without bounds and with the threshold "7.5"."""

@@ -7,9 +7,9 @@ have been replaced, and the controller's own state decides.
 
 import json
 
+from trimtab_controller.hpa_documents.parse import ASLEEP, INSTALLATION, policy_of
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import ASLEEP, INSTALLATION, policy_of
 
 SLEEP_RECORD = "trimtab/sleep-record"
 NO_MARKS: dict[str, str | None] = {ASLEEP: None, SLEEP_RECORD: None}

@@ -4,8 +4,8 @@ import pytest
 from support.objects import hpa
 
 from trimtab_common.kubernetes.pods import parse_pod
-from trimtab_controller.scaler.parse import MANAGED_BY, MANAGER, parse_autoscaler
-from trimtab_controller.scaler.replica_conflict import Resets, count_resets
+from trimtab_controller.hpa_documents.parse import MANAGED_BY, MANAGER, parse_autoscaler
+from trimtab_controller.hpa_documents.replica_conflict import Resets, count_resets
 
 CPU = {"resources": {"requests": {"cpu": "100m"}}}
 

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
+from trimtab_controller.hpa_documents import patch
+from trimtab_controller.hpa_documents.ownership import restricted_to
+from trimtab_controller.hpa_documents.parse import blocking_owner, parse_autoscaler
 from trimtab_controller.model.plan import HpaWrite
-from trimtab_controller.scaler import patch
-from trimtab_controller.scaler.ownership import restricted_to
-from trimtab_controller.scaler.parse import blocking_owner, parse_autoscaler
 
 ORIGINAL = {"minReplicas": 2, "maxReplicas": 10, "cpu": 70}
 CPU = {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 70}}}

@@ -18,6 +18,7 @@ from trimtab_common.kubernetes.api_types import (
     parse_object,
 )
 from trimtab_common.scaler_kinds import BOUNDS, FIELDS, HPA, KINDS, SCALED_OBJECT, ScalerKind
+from trimtab_controller.hpa_documents.triggers import CORES_PLACEHOLDER, REQUESTS, RESOURCES, movable_target
 from trimtab_controller.model.snapshot import (
     Condition,
     FieldOwner,
@@ -27,7 +28,6 @@ from trimtab_controller.model.snapshot import (
     ResourceTarget,
 )
 from trimtab_controller.model.state import read_only
-from trimtab_controller.scaler.triggers import CORES_PLACEHOLDER, REQUESTS, RESOURCES, movable_target
 
 MANAGER = "trimtab"
 POLICY = "trimtab/policy"

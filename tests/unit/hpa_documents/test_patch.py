@@ -5,10 +5,10 @@ import re
 
 import pytest
 
+from trimtab_controller.hpa_documents import give_back, patch
+from trimtab_controller.hpa_documents.parse import owns, parse_autoscaler, seen_by_policy
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.model.snapshot import HpaSpec, ResourceTarget
-from trimtab_controller.scaler import give_back, patch
-from trimtab_controller.scaler.parse import owns, parse_autoscaler, seen_by_policy
 
 POLICY = "models/svc"
 NOW = 1_790_000_000.0

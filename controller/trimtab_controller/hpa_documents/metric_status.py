@@ -6,8 +6,8 @@ from typing import Any
 
 from trimtab_common.kubernetes.quantity import parse_quantity
 from trimtab_common.scaler_kinds import HPA
+from trimtab_controller.hpa_documents.triggers import RESOURCES, with_target
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.triggers import RESOURCES, with_target
 
 _SOURCES = ("resource", "containerResource", "pods", "object", "external")
 _UNITS = {"averageUtilization": " %", "averageValue": "", "value": ""}

@@ -5,15 +5,22 @@ import textwrap
 from dataclasses import dataclass
 from datetime import datetime
 
-from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.snapshot import Condition, FieldOwner, HpaView
-from trimtab_controller.scaler.advice import (
+from trimtab_controller.hpa_documents.advice import (
     annotate_command,
     can_ignore_fields,
     describe_remedy,
     remove_annotation_command,
 )
-from trimtab_controller.scaler.parse import ADOPT, KEDA_PAUSED, PAUSE_SEPARATOR, PAUSED, POLICY, policy_annotation
+from trimtab_controller.hpa_documents.parse import (
+    ADOPT,
+    KEDA_PAUSED,
+    PAUSE_SEPARATOR,
+    PAUSED,
+    POLICY,
+    policy_annotation,
+)
+from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.snapshot import Condition, FieldOwner, HpaView
 
 AMBIGUOUS = "AmbiguousSelector"
 """The reason of the condition `ScalingActive=False` when two HPAs select the same pods."""

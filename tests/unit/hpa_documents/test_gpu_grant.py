@@ -7,11 +7,11 @@ import pytest
 from test_ownership import entry, ours
 
 from trimtab_common.policy.scaling_section import Scaling
+from trimtab_controller.hpa_documents import give_back, patch
+from trimtab_controller.hpa_documents.ownership import restricted_to
+from trimtab_controller.hpa_documents.parse import MANAGED_BY, ORIGINAL, OWN_MAX, parse_autoscaler
+from trimtab_controller.hpa_documents.restore import within_grant
 from trimtab_controller.model.plan import HpaWrite
-from trimtab_controller.scaler import give_back, patch
-from trimtab_controller.scaler.ownership import restricted_to
-from trimtab_controller.scaler.parse import MANAGED_BY, ORIGINAL, OWN_MAX, parse_autoscaler
-from trimtab_controller.scaler.restore import within_grant
 
 GRANTED = (ours("maxReplicas"), entry("helm", "minReplicas"))
 

@@ -3,8 +3,8 @@
 import pytest
 
 from trimtab_common.scaler_kinds import SCALED_OBJECT
+from trimtab_controller.hpa_documents import own_metric
 from trimtab_controller.model.snapshot import HpaSpec, HpaView
-from trimtab_controller.scaler import own_metric
 
 NUMBER = 'trimtab_desired_replicas{policy="models/llm"}'
 

@@ -1,8 +1,8 @@
 """Tell whether an autoscaler is about to remove pods. It is read from the objects, so a new leader knows it too."""
 
+from trimtab_controller.hpa_documents.own_metric import reads_trimtab
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.own_metric import reads_trimtab
 
 _WANTS_FEWER = frozenset({"TooFewReplicas", "ScaleDownStabilized", "ScaleDownLimit"})
 """The reasons of an HPA's conditions while its metrics ask for fewer replicas than it allows."""

@@ -2,8 +2,8 @@
 
 import pytest
 
+from trimtab_controller.hpa_documents.triggers import movable_target, with_target
 from trimtab_controller.model.snapshot import ResourceTarget
-from trimtab_controller.scaler.triggers import movable_target, with_target
 
 SERVER = {"serverAddress": "http://prometheus:9090"}
 

@@ -6,13 +6,13 @@ again with its original `minReplicas` therefore stops pods within seconds, unles
 
 from dataclasses import replace
 
+from trimtab_controller.hpa_documents.advice import annotate_command
+from trimtab_controller.hpa_documents.ownership import taken_by
+from trimtab_controller.hpa_documents.parse import INTERACTIVE_MANAGERS, PAUSED
+from trimtab_controller.hpa_documents.write_checks import parse_pause
 from trimtab_controller.model.plan import BoundsGuard
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaSpec, HpaView
-from trimtab_controller.scaler.advice import annotate_command
-from trimtab_controller.scaler.ownership import taken_by
-from trimtab_controller.scaler.parse import INTERACTIVE_MANAGERS, PAUSED
-from trimtab_controller.scaler.write_checks import parse_pause
 
 
 def restored_spec(guard: BoundsGuard, live: HpaView, now: float) -> HpaSpec:

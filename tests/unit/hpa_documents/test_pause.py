@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.scaler.write_checks import parse_pause
+from trimtab_controller.hpa_documents.write_checks import parse_pause
 
 NOW = 1_790_000_000.0
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from trimtab_controller.hpa_documents.replica_conflict import RESETS_TO_REPORT, Resets, count_resets, parse_control
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, WorkloadControl
-from trimtab_controller.scaler.replica_conflict import RESETS_TO_REPORT, Resets, count_resets, parse_control
 
 
 @pytest.mark.parametrize(

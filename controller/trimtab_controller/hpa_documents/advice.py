@@ -8,9 +8,9 @@ import json
 
 from trimtab._project import DOCS
 from trimtab_common.scaler_kinds import ScalerKind
+from trimtab_controller.hpa_documents.parse import MANAGER, USER_MANAGER, is_run_by_hand
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import MANAGER, USER_MANAGER, is_run_by_hand
 
 CLIENT_SIDE_APPLIERS = ("kubectl-client-side-apply", "helm")
 """Managers that apply a manifest again with each deployment, although they appear as plain updates."""

@@ -6,12 +6,12 @@ import pytest
 from support.objects import CORES_PLACEHOLDER, PERCENT_PLACEHOLDER, hpa, utilization
 
 from trimtab_controller.decide.replicas.default_targets import has_other_metrics
+from trimtab_controller.hpa_documents import triggers
+from trimtab_controller.hpa_documents.parse import parse_autoscaler
+from trimtab_controller.hpa_documents.patch import describe_spec, merged_metrics
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.model.snapshot import ResourceTarget
 from trimtab_controller.replay.hpa_metrics import triggers_of
-from trimtab_controller.scaler import triggers
-from trimtab_controller.scaler.parse import parse_autoscaler
-from trimtab_controller.scaler.patch import describe_spec, merged_metrics
 
 
 def parse(*metrics, manager="trimtab"):

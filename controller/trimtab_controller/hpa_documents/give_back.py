@@ -7,11 +7,9 @@ from typing import Any
 
 from trimtab._project import DOCS
 from trimtab_common.scaler_kinds import BOUNDS, FIELDS
-from trimtab_controller.model.plan import HpaWrite
-from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
-from trimtab_controller.scaler.advice import set_minimum_command
-from trimtab_controller.scaler.own_metric import reads_trimtab
-from trimtab_controller.scaler.parse import (
+from trimtab_controller.hpa_documents.advice import set_minimum_command
+from trimtab_controller.hpa_documents.own_metric import reads_trimtab
+from trimtab_controller.hpa_documents.parse import (
     ADOPTED_BY,
     ASLEEP,
     INSTALLATION,
@@ -27,11 +25,13 @@ from trimtab_controller.scaler.parse import (
     owns,
     policy_annotation,
 )
-from trimtab_controller.scaler.patch import describe_spec, merged_metrics, running_replicas
-from trimtab_controller.scaler.sleep_marks import SLEEP_RECORD
-from trimtab_controller.scaler.spelling import original_spellings
-from trimtab_controller.scaler.triggers import REQUESTS, requests_index, with_requests_text
-from trimtab_controller.scaler.write_checks import parse_pause
+from trimtab_controller.hpa_documents.patch import describe_spec, merged_metrics, running_replicas
+from trimtab_controller.hpa_documents.sleep_marks import SLEEP_RECORD
+from trimtab_controller.hpa_documents.spelling import original_spellings
+from trimtab_controller.hpa_documents.triggers import REQUESTS, requests_index, with_requests_text
+from trimtab_controller.hpa_documents.write_checks import parse_pause
+from trimtab_controller.model.plan import HpaWrite
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
 
 
 def obstacle_to_giving_back(live: HpaView, at: float) -> str | None:
