@@ -34,7 +34,7 @@ STARTUP_TICKS = 8
 OUTPUT_TOKENS = 200.0
 LLM_CAPACITY_RPS = 5.0
 POD_SUFFIXES = ("4xkzq", "b7m2d", "h9wtn", "p5rvc", "t8jlf", "z2gsk", "c6ndw", "m3qxb")
-Signals = dict[Signal, float]
+type Signals = dict[Signal, float]
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,7 @@ READY_WITHIN_SECONDS = 180.0
 PROBE_TIMEOUT_SECONDS = 2.0
 LOG_LINES_IN_ERROR = 8
 
-Ready = Callable[[], bool]
+type Ready = Callable[[], bool]
 
 
 class LabError(TrimtabError):

@@ -13,7 +13,7 @@ from typing import Any
 import redis
 import redis.asyncio
 
-Address = tuple[str, int]
+type Address = tuple[str, int]
 
 
 class CertificateNames:

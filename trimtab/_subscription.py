@@ -20,7 +20,7 @@ CONFIRM_SECONDS = 2.0
 FINAL_READ_SECONDS = 0.1
 """Length of one more read after that deadline, in case this process was too busy to see the confirmation."""
 
-Message = dict[str, Any]
+type Message = dict[str, Any]
 
 
 class Watchdog:

@@ -8,7 +8,7 @@ from bench.capacity.routers import DYNAMO, ENVOY, SERVE, SMG, VLLM_ROUTER
 from bench.capacity.search import TARGET_ATTAINMENT
 from lab.simulations.llm_fleets.workloads import WORKLOADS
 
-Points = Mapping[float, Sequence[float]]
+type Points = Mapping[float, Sequence[float]]
 """The seeds' attainments by load."""
 
 SERIES = {

@@ -36,7 +36,7 @@ class Attempt:
     routed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-ChooseUrl = Callable[[Attempt], Awaitable[str]]
+type ChooseUrl = Callable[[Attempt], Awaitable[str]]
 
 
 class Fleet:

@@ -46,7 +46,7 @@ _FOR_LITTLE_SHARING = {
 CANDIDATES = {generate_agents: _FOR_SESSIONS, generate_system_prompts: _FOR_PROMPTS, generate_burst: _FOR_PROMPTS}
 """The settings to try, by traffic. All other traffic gets `_FOR_LITTLE_SHARING`."""
 
-Measure = Callable[[Sequence[Job]], list[RunResult]]
+type Measure = Callable[[Sequence[Job]], list[RunResult]]
 """Returns the results of some runs, which it may measure side by side."""
 
 

@@ -28,7 +28,7 @@ from trimtab_controller.observe.observer import Observer
 from trimtab_controller.report.tick_reporter import TickReporter
 from trimtab_controller.warm_start.loader import WarmStartLoader
 
-Planned = Sequence[tuple[LoadPolicy, Plan]]
+type Planned = Sequence[tuple[LoadPolicy, Plan]]
 
 OBSERVE_SHARE = 0.5
 """The share of a tick that observing may take. The rest is reserved, so that a hanging read never costs a write."""

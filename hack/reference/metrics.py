@@ -26,7 +26,7 @@ name, have series with the label `server`. A server's batch, queue, KV cache and
 so aggregate them over gateways with `max`.
 """
 
-Described = tuple[Metric, Sequence[str]]
+type Described = tuple[Metric, Sequence[str]]
 """A metric, and the names of its labels."""
 
 

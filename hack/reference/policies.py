@@ -16,7 +16,7 @@ _HEAD = """# Policy reference
 
 This page lists every field of the documents in a policy folder. To start one, see [Write a policy](policies.md).
 """
-Schema = dict[str, Any]
+type Schema = dict[str, Any]
 
 
 def policies_page() -> str:

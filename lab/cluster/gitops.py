@@ -22,8 +22,8 @@ from lab.cluster.api import JSON_PATCH, ApiError
 from lab.cluster.control_plane import Cluster
 from lab.cluster.flux_build import substitute
 
-Manifest = dict[str, Any]
-IgnoreRules = Mapping[str, Sequence[str]]
+type Manifest = dict[str, Any]
+type IgnoreRules = Mapping[str, Sequence[str]]
 """JSON pointers to ignore, by kind. Only direct children of `/spec` are supported."""
 
 HELM_TIMEOUT_SECONDS = 120

@@ -17,7 +17,7 @@ import requests
 
 from lab.cluster.api import ApiError, KubeApi
 
-Pod = dict[str, Any]
+type Pod = dict[str, Any]
 NODE = "loopback"
 _LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 _HEARTBEAT_SECONDS = 8.0

@@ -23,7 +23,7 @@ GROUP = "metrics.k8s.io"
 VERSION = f"{GROUP}/v1beta1"
 ROOT = f"/apis/{VERSION}"
 EXTERNAL = f"external.{GROUP}"
-External = Callable[[str, str], float]
+type External = Callable[[str, str], float]
 """The value of a metric, by its namespace and name."""
 _RESOURCES = [{"name": "pods", "singularName": "", "namespaced": True, "kind": "PodMetrics", "verbs": ["get", "list"]}]
 

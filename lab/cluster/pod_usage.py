@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
-Amount = float | Callable[[str], float | None]
+type Amount = float | Callable[[str], float | None]
 
 
 @dataclass(frozen=True, slots=True)

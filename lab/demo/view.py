@@ -17,7 +17,7 @@ from lab.demo.results import Change
 REASON_INDENT = " " * 11
 REASON_WIDTH = 90
 
-FleetStates = Mapping[str, Sequence[ServerState]]
+type FleetStates = Mapping[str, Sequence[ServerState]]
 """The state of the ready servers, by load balancer."""
 
 

@@ -20,7 +20,7 @@ NAMESPACE = "models"
 READY_TIMEOUT_SECONDS = 90.0
 """Several times what a rollout takes on two busy cores. A scenario that is stuck waits this long."""
 
-Probes = Mapping[str, Mapping[str, object]]
+type Probes = Mapping[str, Mapping[str, object]]
 """A container's `readinessProbe` and `livenessProbe`."""
 TCP_READINESS: Probes = {"readinessProbe": {"tcpSocket": {"port": "http"}, "periodSeconds": 2, "timeoutSeconds": 5}}
 

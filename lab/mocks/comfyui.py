@@ -19,7 +19,7 @@ from aiohttp import web
 
 PROMPT_SECONDS = 0.2
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 class Prompt(NamedTuple):

@@ -73,7 +73,7 @@ class Answer:
     when: Callable[[str, str], bool] | None = None
 
 
-Fault = Pass | Refuse | Hang | Reset | Latency | DropReplies | Drip | Answer
+type Fault = Pass | Refuse | Hang | Reset | Latency | DropReplies | Drip | Answer
 
 
 class FaultProxy:

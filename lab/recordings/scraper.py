@@ -9,7 +9,7 @@ import requests
 INTERVAL_SECONDS = 5
 """Also the timeout, which Prometheus does not allow to be longer."""
 
-Labels = tuple[tuple[str, str], ...]
+type Labels = tuple[tuple[str, str], ...]
 """A series' sorted labels, including `__name__`."""
 
 _HEADERS = {"Accept": "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1"}

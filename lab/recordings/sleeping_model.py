@@ -8,7 +8,7 @@ MODEL_SECONDS = 0.2
 SLOW_MODEL_SECONDS = 2.0
 """In the probed state, where it leaves 50 probes for each request."""
 
-Task = Mapping[str, object]
+type Task = Mapping[str, object]
 """The arguments of the sleeping model."""
 
 SUCCESS: Task = {"seconds": MODEL_SECONDS, "fail": False}

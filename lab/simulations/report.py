@@ -5,7 +5,7 @@ import platform
 import time
 from typing import Any
 
-Cell = str | int | float | None
+type Cell = str | int | float | None
 BUSY_LOAD_PER_CORE = 0.5
 """Above this load average at the start, other programs may explain a poor timing."""
 MIN_SCENES = 20

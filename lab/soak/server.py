@@ -20,7 +20,7 @@ POLL_SECONDS = 0.1
 FETCH_SECONDS = 3.0
 """Longer than the interval at which any client polls a task."""
 
-State = Literal["healthy", "failing", "hanging", "loading"]
+type State = Literal["healthy", "failing", "hanging", "loading"]
 
 
 @dataclass

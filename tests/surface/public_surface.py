@@ -25,7 +25,7 @@ from manual_names import Manual
 
 HERE = Path(__file__).parent
 ROOT = Path.cwd() if __name__ == "__main__" else HERE.parents[1]
-Entries = Iterator[tuple[str, str]]
+type Entries = Iterator[tuple[str, str]]
 
 
 def _enum_call(value, names=None, *, module=None, qualname=None, type=None, start=1, boundary=None):  # noqa: A002 - enum's own

@@ -19,7 +19,7 @@ from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import PendingPick, wait_async
 from trimtab.contract import WANTED_SECONDS
 
-RedisLike = Redis | RedisCluster | str
+type RedisLike = Redis | RedisCluster | str
 
 
 class AsyncBalancer(BalancerBase):

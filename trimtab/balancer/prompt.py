@@ -88,7 +88,7 @@ class Prompt:
         return self.hashes[blocks - 1] if blocks else ""
 
 
-PromptSource = Prompt | bytes | str | Mapping[str, Any] | Sequence[Any]
+type PromptSource = Prompt | bytes | str | Mapping[str, Any] | Sequence[Any]
 
 
 def carries_prompt(method: str, path: str) -> bool:

@@ -20,7 +20,7 @@ from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait
 from trimtab.contract import WANTED_SECONDS
 
-RedisLike = Redis | RedisCluster | str
+type RedisLike = Redis | RedisCluster | str
 
 
 class Balancer(BalancerBase):

@@ -26,7 +26,7 @@ from trimtab.queue.worker import (
     too_many_hung_error,
 )
 
-AsyncHandler = Callable[[Job], Awaitable[bytes | None]]
+type AsyncHandler = Callable[[Job], Awaitable[bytes | None]]
 
 
 class AsyncJobSource(Protocol):

@@ -21,7 +21,7 @@ from trimtab.queue.job import Job
 MAX_CALLER_DEPTH = 3
 """Stack frames to inspect. More find leaks behind more wrappers, and risk more false positives."""
 
-JobRef = Callable[[], Job | None]
+type JobRef = Callable[[], Job | None]
 
 
 def find_leaked_jobs(job_refs: Iterable[JobRef], waiting_frame: FrameType) -> list[Job]:

@@ -40,10 +40,10 @@ MAX_REASON_CHARACTERS = 1000
 """Of a pause, because each inspection reads it."""
 
 MAX_DUE_SECONDS = 366 * 86_400.0
-Time = float | str | timedelta | datetime
+type Time = float | str | timedelta | datetime
 """A point in time: seconds from now, a duration such as `8h`, a timedelta, or a date."""
-Verb = Literal[b"done", b"retry", b"again", b"dead", b"failed", b"back"]
-Settlement = tuple[Verb, Job, bytes]
+type Verb = Literal[b"done", b"retry", b"again", b"dead", b"failed", b"back"]
+type Settlement = tuple[Verb, Job, bytes]
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 from trimtab.errors import QueueError
 
-State = Literal["queued", "running", "succeeded", "failed", "cancelled", "expired"]
+type State = Literal["queued", "running", "succeeded", "failed", "cancelled", "expired"]
 _STATES: dict[bytes, State] = {
     b"queued": "queued",
     b"running": "running",

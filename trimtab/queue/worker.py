@@ -24,7 +24,7 @@ from trimtab.queue.stop_signals import stopped_by_signals
 
 log = logging.getLogger("trimtab.queue")
 
-Handler = Callable[[Job], bytes | None]
+type Handler = Callable[[Job], bytes | None]
 
 FLUSH_SECONDS = 0.05
 """Interval for writing results during a batch. A shorter one delivers them sooner, and costs round trips."""

@@ -16,7 +16,7 @@ LOWEST_MEAN = "lowest-mean"
 CLIENTS = (WEIGHTED, EQUAL, BALANCER, ROUND_ROBIN, LOWEST_MEAN)
 OPPONENTS = {WEIGHTED: (EQUAL,), BALANCER: (ROUND_ROBIN, LOWEST_MEAN)}
 
-Pick = Callable[[float], AbstractContextManager[str]]
+type Pick = Callable[[float], AbstractContextManager[str]]
 """Turns a request's draw into a context that yields a server's URL, and lasts as long as the request."""
 
 

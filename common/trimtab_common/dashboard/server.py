@@ -64,7 +64,7 @@ class Response(NamedTuple):
     headers: Mapping[str, str] = {}
 
 
-Route = Callable[[Request], Awaitable[Response]]
+type Route = Callable[[Request], Awaitable[Response]]
 
 METHOD_NOT_ALLOWED = Response(HTTPStatus.METHOD_NOT_ALLOWED, b"use GET\n", headers={"Allow": "GET, HEAD"})
 

@@ -12,7 +12,7 @@ SYSTEM = "Kubernetes"
 Replicas = Annotated[int, Field(ge=0, le=2**31 - 1)]
 Text = Annotated[str, Field(max_length=1 << 20)]
 """Text with a length limit, which also makes pydantic reject lone surrogates."""
-Raw = Mapping[str, Any]
+type Raw = Mapping[str, Any]
 
 
 class _Part(BaseModel):

@@ -11,7 +11,7 @@ DEFAULT_GRACE_SECONDS = 30
 """Kubernetes' default for terminationGracePeriodSeconds."""
 _SLEEP = re.compile(r"(?:\S*sh -c )?(?:\S*/)?sleep (\d{1,9})s?")
 
-Raw = Mapping[str, Any]
+type Raw = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)

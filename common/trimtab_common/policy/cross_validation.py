@@ -16,7 +16,7 @@ _MIN_MAX_FIELDS: Sequence[tuple[tuple[str, ...], str, str, int, int | None]] = (
 """For each section: its minimum and maximum fields, and their defaults."""
 
 
-Claim = tuple[str, ...]
+type Claim = tuple[str, ...]
 """Something that only one policy may use: a name or a workload."""
 
 

@@ -16,7 +16,7 @@ from trimtab_common.policy.unused_fields import unused_field_warnings
 from trimtab_common.policy.yaml import Path, dotted, one_line_text
 from trimtab_common.signals import LATENCY, SIGNALS_BY_OBJECTIVE, Signal
 
-Finding = tuple[Path, str]
+type Finding = tuple[Path, str]
 
 _NULL_SECTIONS: Mapping[str, str] = {
     "routing": "null enables routing with its defaults; remove the line to disable it",

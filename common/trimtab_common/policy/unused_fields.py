@@ -16,7 +16,7 @@ from trimtab_common.signals import (
     Signal,
 )
 
-Finding = tuple[Path, str]
+type Finding = tuple[Path, str]
 
 _IGNORES_WEIGHTS = "cache-aware routing does not use the weights; remove it, or set `routing.prefixAware: false`"
 _LLM_ROUTING = "the `routing` of an LLM"

@@ -12,7 +12,7 @@ from trimtab_common.decoding import decode_text
 from trimtab_common.errors import DeprecatedUsage, Fault
 from trimtab_common.policy.lookalikes import describe_lookalike, find_lookalike_before
 
-Path = tuple[str | int, ...]
+type Path = tuple[str | int, ...]
 
 _TAG = "tag:yaml.org,2002:"
 

@@ -32,7 +32,7 @@ MAX_REFRESH_PATCHES = 5
 REPLICA_SET_KINDS = frozenset({"Deployment", "ReplicaSet", "Rollout"})
 """Only a ReplicaSet reads the cost. A StatefulSet always removes its last pod."""
 
-ReadTraffic = Callable[[Sequence[LoadPolicy]], Mapping[str, Traffic | None]]
+type ReadTraffic = Callable[[Sequence[LoadPolicy]], Mapping[str, Traffic | None]]
 
 
 @dataclass(slots=True)

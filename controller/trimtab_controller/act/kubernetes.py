@@ -20,7 +20,7 @@ from trimtab_controller.model.reason import AS_WANTED, Code, Reason
 from trimtab_controller.model.snapshot import HpaSpec, HpaView
 from trimtab_controller.model.state import retain_only
 
-PendingEvents = list[tuple[str, Written]]
+type PendingEvents = list[tuple[str, Written]]
 
 
 class ScalingWriter:
@@ -41,7 +41,7 @@ class ScalingWriter:
 
     def write(self, planned: Sequence[Task], batch: WriteBatch) -> None:
         """Apply all scaling writes of one tick, then post the Events about the writes and the holds."""
-        written_hpas = PendingEvents()
+        written_hpas: PendingEvents = []
         # Previous failures go last: one broken admission webhook looks like an outage, and stops the batch.
         for policy, plan in sorted(planned, key=lambda task: self._failed.get(task[0].key, 0.0)):
             if has_effect(HPA, policy, plan):

@@ -17,7 +17,7 @@ from trimtab_controller.model.reason import WAITING
 PUBLISH, HPA, EVENT, STATE = "publish", "hpa", "event", "state"
 _DOWN = (Unreachable, TimedOut, Throttled)
 
-Task = tuple[LoadPolicy, Plan]
+type Task = tuple[LoadPolicy, Plan]
 
 
 @dataclass

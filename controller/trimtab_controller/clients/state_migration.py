@@ -34,7 +34,7 @@ CORRECTED_PRESETS = {
 during failures, which say nothing about the unit of a stored capacity.
 """
 
-FormerRateReader = Callable[[], Mapping[str, float] | None]
+type FormerRateReader = Callable[[], Mapping[str, float] | None]
 """Returns each instance's request rate as the stored version counted it, or None if that is today's rate."""
 
 

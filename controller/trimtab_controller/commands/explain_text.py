@@ -18,7 +18,7 @@ from trimtab_controller.model.codec import ALWAYS_WRITTEN
 from trimtab_controller.model.plan import format_rounded
 from trimtab_controller.model.snapshot import HpaView
 
-Row = Mapping[str, Any]
+type Row = Mapping[str, Any]
 MAX_LATER_CHANGES = 12
 """The number of later changes that are listed before the rest is summarized."""
 UNITS = {"latency": " s", "latencyQuantile": " s", "ttft": " s", "itl": " s", "itlMean": " s", "rate": "/s"}

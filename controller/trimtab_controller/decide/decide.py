@@ -25,7 +25,7 @@ from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import Known, Published, ServiceSnapshot, known
 from trimtab_controller.model.state import PolicyState, read_only
 
-Controller = Callable[[ServiceView, Any, Plan], tuple[Plan, Any]]
+type Controller = Callable[[ServiceView, Any, Plan], tuple[Plan, Any]]
 """Takes the view, its own state and the plan so far; returns the extended plan and its next state."""
 CONTROLLERS: Mapping[str, Controller] = {
     "concurrency": concurrency.decide,

@@ -94,7 +94,7 @@ class AverageValue:
     target_milli: int
 
 
-Metric = Utilization | PodsAverage | Value | AverageValue
+type Metric = Utilization | PodsAverage | Value | AverageValue
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ class Failed:
     reason: str
 
 
-Read = Mapping[str, PodMetric] | int | Failed
+type Read = Mapping[str, PodMetric] | int | Failed
 """By pod name for Utilization and PodsAverage, else the one value in thousandths."""
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from trimtab_common.errors import TrimtabError
 from trimtab_controller.journal.file import list_parts, read_records
 
-Record = dict[str, Any]
+type Record = dict[str, Any]
 
 
 def records_after(folder: Path, policy: str, at: float) -> Iterator[Record]:

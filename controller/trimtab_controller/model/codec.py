@@ -31,7 +31,7 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.traffic import Traffic
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 _JSON_NAMES: Mapping[type, Mapping[str, str]] = {
     Fresh: {"age_seconds": "age"},

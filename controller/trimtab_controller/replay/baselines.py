@@ -15,7 +15,7 @@ TARGET_UTILIZATIONS = (0.5, 0.6, 0.7, 0.8, 0.9)
 MINUTES_PER_WEEK = 7 * 1440
 """The number of history samples in a week."""
 
-Bounds = tuple[int, int]
+type Bounds = tuple[int, int]
 
 
 def best_fixed_target(

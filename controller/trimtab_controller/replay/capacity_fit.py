@@ -123,7 +123,7 @@ class Capacity:
         return self.rps_at_half_breach / (1.0 + self.peak_ratio * self.extra_burstiness(replicas))
 
 
-Observations = Sequence[tuple[float, bool | None]]
+type Observations = Sequence[tuple[float, bool | None]]
 """For each minute, the load per replica and whether the SLO was violated (None if unknown)."""
 
 

@@ -17,8 +17,8 @@ from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import AdmissionCounters, Known, Published, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState, read_only
 
-Record = Mapping[str, Any]
-AdmissionReading = tuple[float, AdmissionCounters]
+type Record = Mapping[str, Any]
+type AdmissionReading = tuple[float, AdmissionCounters]
 BOUNDS = ("minReplicas", "maxReplicas")
 
 

@@ -43,7 +43,7 @@ class SimulationState:
     ready: Sequence[Replica]
 
 
-Scaler = Callable[[SimulationState], int]
+type Scaler = Callable[[SimulationState], int]
 """A function that returns the desired replica count for a simulation state."""
 
 

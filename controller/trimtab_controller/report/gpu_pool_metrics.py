@@ -7,7 +7,7 @@ from prometheus_client.core import GaugeMetricFamily
 from trimtab_controller.model.gpu_pool import GpuAllocation
 from trimtab_controller.report.gpu_pools import GpuPoolHistory
 
-Values = Mapping[tuple[str, ...], int | None]
+type Values = Mapping[tuple[str, ...], int | None]
 """Metric values by their label values, excluding `pool`. None omits the series."""
 
 

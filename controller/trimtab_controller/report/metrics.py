@@ -40,8 +40,8 @@ MAX_ENDPOINT_SERIES = 200
 """The cap on per-instance series of one policy, which bounds cardinality. Redis and the journal have all weights."""
 _number: Callable[[float], str] = floatToGoString
 
-Family = GaugeMetricFamily | CounterMetricFamily
-Values = Mapping[tuple[str, ...], float | None]
+type Family = GaugeMetricFamily | CounterMetricFamily
+type Values = Mapping[tuple[str, ...], float | None]
 """Metric values by their label values, excluding `policy`. None omits the series."""
 
 

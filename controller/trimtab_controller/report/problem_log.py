@@ -8,7 +8,7 @@ from structlog.typing import FilteringBoundLogger
 from trimtab._outage_log import Outage
 from trimtab_controller.model.problem import Problem
 
-ProblemKey = tuple[str, str]
+type ProblemKey = tuple[str, str]
 """The system, and the policy key if only that policy is affected, else an empty string."""
 
 

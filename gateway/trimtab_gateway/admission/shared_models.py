@@ -7,7 +7,7 @@ from trimtab_gateway.pool.pool import Pool
 MAX_AGE_SECONDS = 60.0
 """An older use is left out, which keeps the rows small. A silent gateway's row lasts no longer."""
 
-Use = tuple[str, str, int]
+type Use = tuple[str, str, int]
 """A server's endpoint, a model, and the milliseconds since it was sent there."""
 
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
-Header = tuple[str, str]
+type Header = tuple[str, str]
 
 _TRANSFER = (
     "connection|keep-alive|proxy-.*|te|trailer|transfer-encoding|upgrade|expect|priority|content-length"

@@ -39,7 +39,7 @@ MISS_SLOWDOWN = 4.0
 MAX_SLOWDOWN = 8.0
 """Bounds the effect of a wrong estimate, so that every server gets requests, and new samples, under load."""
 
-_Sample = tuple[float, int]
+type _Sample = tuple[float, int]
 """The seconds to a first token, and the uncached bytes of its prompt."""
 
 

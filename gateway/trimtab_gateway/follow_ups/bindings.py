@@ -52,9 +52,9 @@ class Binding(NamedTuple):
         return self.binds_work or (self.is_task and not self.route.startswith("GET "))
 
 
-Replica = Callable[[tuple[str, str], Binding], None]
+type Replica = Callable[[tuple[str, str], Binding], None]
 """Sends a changed binding, with its policy and key, to another gateway."""
-Change = tuple[Binding | None, Binding | None]
+type Change = tuple[Binding | None, Binding | None]
 """The binding that may be replaced, and the one to store."""
 
 

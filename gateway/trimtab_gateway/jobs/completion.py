@@ -29,7 +29,7 @@ UNREADABLE_SECONDS = 45.0
 SILENT_SECONDS = 3600.0
 """The same while they time out, unless the service has a timeout. The task itself may be blocking its server."""
 
-Get = Callable[[str, str], Awaitable[StoredResponse | None]]
+type Get = Callable[[str, str], Awaitable[StoredResponse | None]]
 """Gets a path with a job header. Returns None unless the task's server has answered, and may raise `TimeoutError`."""
 
 log = logging.getLogger("gateway")

@@ -28,7 +28,7 @@ _WORD = re.compile(rb"[^\s<>\"']+")
 _VARIABLE = re.compile(rb"[\d/]|^(GET|POST)$|.{20}")
 """Marks a word that may differ between two copies of a page: an id, a time, a path or a method."""
 
-ReadDocument = Callable[[], Awaitable[bytes]]
+type ReadDocument = Callable[[], Awaitable[bytes]]
 """Returns the server's 2xx answer at the document's path; empty if it gives none."""
 
 

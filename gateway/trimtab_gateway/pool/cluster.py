@@ -14,7 +14,7 @@ LOAD_SECONDS = 5.0
 _IDENTICAL_PODS = ("Deployment/", "ReplicaSet/", "DaemonSet/")
 """Workloads whose pods all do the same. A StatefulSet or a RayCluster may consist of a leader and workers."""
 
-Labels = Mapping[str, str]
+type Labels = Mapping[str, str]
 
 log = logging.getLogger("gateway")
 

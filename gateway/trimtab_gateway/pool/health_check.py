@@ -26,7 +26,7 @@ class ProbeResult(NamedTuple):
     is_connected: bool = True
 
 
-Probe = Callable[[Upstream, str | None], Awaitable[ProbeResult]]
+type Probe = Callable[[Upstream, str | None], Awaitable[ProbeResult]]
 
 
 async def probe(upstream: Upstream, path: str | None) -> ProbeResult:

@@ -28,7 +28,7 @@ A shorter time would drop new servers, and a longer one sends requests to a pod 
 FORGET_SECONDS = 86400.0
 """How long a workload counts as the policy's after its last pod was ranked, such as while it is scaled to zero."""
 
-EndpointForm = tuple[str, str]
+type EndpointForm = tuple[str, str]
 """The text before and after the IP address in an endpoint."""
 
 

@@ -33,7 +33,7 @@ BYPASS_RESPONSES = 10
 ERROR_PAGE = "none of its pages is there, as when a tunnel has lost its server; if it was replaced, list it again"
 """The error of a known server whose address gives only blank answers."""
 
-Check = Callable[[Server], Coroutine[None, None, None]]
+type Check = Callable[[Server], Coroutine[None, None, None]]
 
 log = logging.getLogger("gateway")
 

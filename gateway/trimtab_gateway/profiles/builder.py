@@ -19,7 +19,7 @@ from trimtab_gateway.profiles.profile import (
 )
 from trimtab_gateway.profiles.routes import PromptApi, Route, RouteClass, RouteTable
 
-Document = Mapping[str, Any]
+type Document = Mapping[str, Any]
 
 
 def _tag_aliases(card: ModelCard) -> set[str]:

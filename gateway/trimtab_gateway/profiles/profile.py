@@ -13,7 +13,7 @@ HTTP = "http"
 OPENAI = "openai"
 METRICS_PATH = "/metrics"
 
-ModelCard = Mapping[str, Any]
+type ModelCard = Mapping[str, Any]
 """One entry of `GET /v1/models`."""
 
 

@@ -17,7 +17,7 @@ SMALL_BODY_BYTES = 1 << 20
 """The largest body that may use that part."""
 UNKNOWN_SERVICE = "unknown"
 """Stands in for the policy of a request whose body must be read to find it."""
-_Account = tuple[str, int]
+type _Account = tuple[str, int]
 """A policy, and the size class of the bodies if their service is unknown."""
 
 

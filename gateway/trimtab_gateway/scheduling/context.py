@@ -23,7 +23,7 @@ MAX_DETOUR_FACTOR = 1.5
 NEGLIGIBLE_BYTES = 4096
 """They may also differ by this much, so that a short prefix ties no request to an engine."""
 
-Prompts = Mapping[ServerPool, Prompt]
+type Prompts = Mapping[ServerPool, Prompt]
 """A request's prompt for each pool with cache-aware routing. Each policy hashes prompts with its own key."""
 
 

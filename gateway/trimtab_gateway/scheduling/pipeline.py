@@ -56,8 +56,8 @@ COST_TERMS = (
 )
 """Each module has `costs(engines, context)`, which returns a positive factor per server, or None if it has no say."""
 
-Filter = Callable[[Sequence[Engine], Context], Sequence[Engine]]
-CostTerm = Callable[[Sequence[Engine], Context], Sequence[float] | None]
+type Filter = Callable[[Sequence[Engine], Context], Sequence[Engine]]
+type CostTerm = Callable[[Sequence[Engine], Context], Sequence[float] | None]
 
 _requirements: list[tuple[Filter, ChosenBy]] = [
     (import_module(f"{__package__}.filters.{name}").keep, rule) for name, rule in REQUIREMENTS.items()

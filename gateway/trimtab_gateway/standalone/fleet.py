@@ -20,7 +20,7 @@ class ServerKind(Enum):
     """An LLM engine that does not batch embeddings across requests, such as Ollama."""
 
 
-SettingsByKind = Mapping[ServerKind, ServiceSettings]
+type SettingsByKind = Mapping[ServerKind, ServiceSettings]
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,8 @@ import datetime as dt
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-Path = tuple[str, ...]
-Leaves = dict[Path, Any]
+type Path = tuple[str, ...]
+type Leaves = dict[Path, Any]
 _ATOMIC = {("spec", "selector")}
 _METADATA = ("labels", "annotations", "ownerReferences", "finalizers")
 

@@ -23,7 +23,7 @@ _PATH = re.compile(
 _MERGES = ("application/merge-patch+json", "application/strategic-merge-patch+json")
 _REASONS = {400: "BadRequest", 401: "Unauthorized", 403: "Forbidden", 404: "NotFound", 409: "Conflict", 422: "Invalid"}
 _REASONS |= {429: "TooManyRequests", 500: "InternalError", 503: "ServiceUnavailable", 504: "Timeout"}
-Response = tuple[int, Any]
+type Response = tuple[int, Any]
 
 
 @dataclass(frozen=True, slots=True)

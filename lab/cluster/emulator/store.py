@@ -25,8 +25,8 @@ from lab.cluster.emulator.ownership import (
 )
 from lab.cluster.emulator.selectors import matches_labels
 
-Object = dict[str, Any]
-Key = tuple[str, str, str]  # resource, namespace, name
+type Object = dict[str, Any]
+type Key = tuple[str, str, str]  # resource, namespace, name
 
 
 class Store:

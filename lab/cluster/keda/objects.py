@@ -4,7 +4,7 @@ import copy
 from dataclasses import dataclass
 from typing import Any
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 VERSION = "keda.sh/v1alpha1"
 FINALIZER = "finalizer.keda.sh"

@@ -10,7 +10,7 @@ import requests
 
 from lab.cluster.keda.objects import Json, Metric
 
-Fetch = Callable[[str, Mapping[str, str]], str]
+type Fetch = Callable[[str, Mapping[str, str]], str]
 """Returns the body for a URL and its query parameters, or raises TriggerError."""
 
 TIMEOUT_SECONDS = 10.0

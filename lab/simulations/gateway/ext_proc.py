@@ -15,7 +15,7 @@ from trimtab_gateway.envoy.proxy import FIRST_ATTEMPT, SERVED, UPLOAD_NAMESPACE
 from trimtab_gateway.grpc.call import Call as GrpcCall
 from trimtab_gateway.stages import ext_proc
 
-Headers = tuple[tuple[str, str], ...]
+type Headers = tuple[tuple[str, str], ...]
 ROUTING_NAMESPACE = "envoy.lb"
 UPLOAD_REPORT_SECONDS = 15
 """As in `uploads.lua`."""

@@ -26,7 +26,7 @@ UNSHRUNK_FIELDS = ("seed", "requests", "work_seconds", "load")
 REPLAY_WORK_SECONDS = 0.3
 """Shrinking tries requests of this length, with which a replay in real time takes about a minute."""
 
-Player = Callable[[Scene], Outcome]
+type Player = Callable[[Scene], Outcome]
 
 
 def play_gateway(scene: Scene, *, without: Sequence[str] = (), has_exact_timers: bool = False) -> Outcome:

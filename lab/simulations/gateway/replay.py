@@ -48,7 +48,7 @@ listen servers
 {servers}
 """
 
-Proxy = Callable[[Sequence[str], Path], AbstractContextManager[str]]
+type Proxy = Callable[[Sequence[str], Path], AbstractContextManager[str]]
 """Runs a load balancer in front of these addresses, with its files in a folder, and yields its URL."""
 
 

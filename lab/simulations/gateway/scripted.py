@@ -66,7 +66,7 @@ class Run:
         return sum(record.reply.status == status for record in self.records)
 
 
-Step = tuple[float, Callable[[Run], object]]
+type Step = tuple[float, Callable[[Run], object]]
 """A time, and a function that then observes or changes the run."""
 
 

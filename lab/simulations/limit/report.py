@@ -8,7 +8,7 @@ from statistics import fmean, median, stdev
 from lab.simulations.limit.scenes import LimitScene
 from lab.simulations.limit.verdict import Outcome
 
-Row = dict[str, object]
+type Row = dict[str, object]
 
 
 def summarize(outcomes: Sequence[Outcome]) -> Iterator[str]:

@@ -5,8 +5,8 @@ from math import cos, exp, sin, tau
 from random import Random
 from typing import Literal
 
-Kind = Literal["queue", "batch", "share", "thrash", "refuse"]
-Client = Literal["workers", "bullmq", "gateway"]
+type Kind = Literal["queue", "batch", "share", "thrash", "refuse"]
+type Client = Literal["workers", "bullmq", "gateway"]
 
 THRASHING_EXPONENT = 1.3
 LONG_JOB_FACTOR = 6.0

@@ -54,7 +54,7 @@ class Turn(NamedTuple):
         return Request(at, self.input_tokens, self.output_tokens, self.blocks[: self.input_tokens // BLOCK_TOKENS])
 
 
-User = Iterator[Turn]
+type User = Iterator[Turn]
 
 
 @dataclass(frozen=True)

@@ -22,8 +22,8 @@ INTERVAL_SECONDS = 15.0
 RECOVERED_SCENE_SHARE = 0.9
 """From this share of a scene on, its event is long over, and every server should have its weight back."""
 
-Weighting = Literal["controller", "equal", "true"]
-Action = Callable[[float], None]
+type Weighting = Literal["controller", "equal", "true"]
+type Action = Callable[[float], None]
 
 
 @dataclass(frozen=True, slots=True)

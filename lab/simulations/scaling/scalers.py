@@ -50,7 +50,7 @@ CPU_WINDOW_SECONDS = 30.0
 """The window of the metrics API's CPU usage."""
 UNREACHABLE_CPU_PERCENT = 1000
 """The HPA's target if the policy states none, so that only its bounds move the replicas."""
-SpecEdit = Callable[[dict[str, Any]], None]
+type SpecEdit = Callable[[dict[str, Any]], None]
 """Changes a policy's `spec` in place."""
 
 

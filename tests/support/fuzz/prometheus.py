@@ -17,8 +17,8 @@ SHARED = "http://prometheus:9090"
 TEAM_SERVERS = tuple(f"http://theirs-{n}" for n in range(4))
 _UTF_8 = [word for word in TEXTS if "\ud800" not in word]
 _EDGE_CASE_SAMPLES = ("0", "-5", "NaN", "+Inf", "1.7976931348623157e308", "5e-324", "1000000000000", "0.5", "3")
-Response = tuple[int, bytes]
-Labels = dict[str, str]
+type Response = tuple[int, bytes]
+type Labels = dict[str, str]
 _BY = re.compile(r"\bby \(([^)]*)\)")
 _SELECTED = re.compile(r'\bservice=(~?)"((?:[^"\\]|\\.)*)"')
 BENIGN_VALUES = {"team_rate": 10.0, "team_latency": 0.05, "team_in_flight": 1.0, "pod_cpu": 0.5}

@@ -125,9 +125,9 @@ class Workload:
             self.stopping_until += [at + self.model.stop_seconds] * pods
 
 
-Scheduler = Callable[[Sequence[Workload], int, float], None]
+type Scheduler = Callable[[Sequence[Workload], int, float], None]
 """Binds Pending pods, given the workloads, the cluster's GPUs and the time."""
-Scalers = Callable[[Sequence[Workload], float], Sequence[Scaler]]
+type Scalers = Callable[[Sequence[Workload], float], Sequence[Scaler]]
 """Returns each workload's autoscaler for the tick at this time."""
 
 

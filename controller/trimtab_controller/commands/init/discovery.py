@@ -21,7 +21,7 @@ from trimtab_controller.observe.prometheus.response import Labels, QueryResult
 from trimtab_controller.observe.prometheus.scrape_detection import preset_histograms, use_native_histograms
 from trimtab_controller.observe.prometheus.spelling import respelled_preset, spellings_of
 
-RunQuery = Callable[[str], QueryResult[Labels]]
+type RunQuery = Callable[[str], QueryResult[Labels]]
 GROUPING_LABELS = ("app_kubernetes_io_instance", "app_kubernetes_io_name", "app", "container")
 """Labels that distinguish services within one job if there is no `service` label, as with a PodMonitor."""
 METRICS_ONLY_PORTS = frozenset({8002, 9088, 9090, 9091, 9464, 15020, 15090})

@@ -11,7 +11,7 @@ from trimtab_controller.observe.kubernetes.cluster_inventory import ClusterInven
 NO_METRICS = Preset(name="no metrics", summary="", queries={}, age="", requires=(), source="")
 SERVING_KINDS = ("Deployment", "StatefulSet", "Rollout")
 
-PodKey = tuple[str, str]
+type PodKey = tuple[str, str]
 """Namespace and name."""
 
 

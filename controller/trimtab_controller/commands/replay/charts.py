@@ -19,7 +19,7 @@ MAX_TIME_LABELS = 6
 TARGET_POINTS = 340
 """The number of points to which a line is downsampled. More would not be visible."""
 
-Scale = Callable[[float], float]
+type Scale = Callable[[float], float]
 """A conversion from a minute or a value to an SVG coordinate."""
 
 

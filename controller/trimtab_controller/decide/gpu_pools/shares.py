@@ -9,7 +9,7 @@ from trimtab_controller.model.reason import Code, Reason
 
 MAX_NAMED_HOLDERS = 5
 """A reason names this many of the other members, the largest first."""
-Granted = Sequence[tuple[Member, Grant]]
+type Granted = Sequence[tuple[Member, Grant]]
 
 
 def describe_allocation(

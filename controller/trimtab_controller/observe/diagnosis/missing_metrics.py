@@ -15,7 +15,7 @@ from trimtab_controller.observe.prometheus.promql import duration, matchers, quo
 from trimtab_controller.observe.prometheus.response import Labels, QueryResult
 from trimtab_controller.observe.prometheus.spelling import in_spellings, spellings_of
 
-RunQuery = Callable[[str], QueryResult[Labels]]
+type RunQuery = Callable[[str], QueryResult[Labels]]
 
 
 def diagnose_missing_metrics(

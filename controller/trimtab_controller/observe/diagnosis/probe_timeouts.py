@@ -38,7 +38,7 @@ _KILLED_EXIT_CODES = frozenset({0, 137, 143})
 _LIVENESS = "livenessProbe"
 _READINESS = "readinessProbe"
 
-Raw = Mapping[str, Any]
+type Raw = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ LONG_STREAM_SECONDS = 60
 """The assumed length of a long response, unless the policy sets `slo.latency`."""
 _SHUTDOWN_TIMEOUT = re.compile(r"--shutdown[-_]timeout[= ]\s*[\"']?([^\s\"']+)")
 
-Raw = Mapping[str, Any]
+type Raw = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.errors import DependencyError, drop_frames
 from trimtab_controller.observe.prometheus.retry import Retrier
 
-Points = tuple[tuple[float, float], ...]
+type Points = tuple[tuple[float, float], ...]
 
 MAX_CHUNK_POINTS = 1440
 """The most points of one query: a day of minutes, a 40 kB response, and an eighth of what Prometheus allows."""

@@ -15,8 +15,8 @@ from trimtab_common.scaler_kinds import HPA, KINDS, ScalerKind
 from trimtab_controller.hpa_documents.parse import parse_autoscaler_list, with_status
 from trimtab_controller.model.snapshot import HpaView
 
-Raw = Mapping[str, Any]
-Workload = tuple[str, str]
+type Raw = Mapping[str, Any]
+type Workload = tuple[str, str]
 """Kind and name."""
 
 PROMETHEUS_SERVICE_NAME = re.compile(r"(.*-)?prometheus(-operated|-server|-k8s)?")

@@ -22,7 +22,7 @@ _DRA_SHORTAGE = "cannot allocate all claims"
 _INSUFFICIENT_RESOURCE = re.compile(r"Insufficient ([\w./-]*\w)")
 """Finds the resources that the scheduler lacks. A name may contain dots, but the last dot ends the sentence."""
 
-Raw = Mapping[str, Any]
+type Raw = Mapping[str, Any]
 
 
 def gpu_usage(kind: str, workload: Raw, pods: Sequence[Pod], resource: str, *, stated_gpus: int | None) -> GpuUsage:

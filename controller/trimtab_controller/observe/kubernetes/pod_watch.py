@@ -15,7 +15,7 @@ from trimtab_controller.clients.change_feed import ChangeFeed
 from trimtab_controller.observe.kubernetes.pod_selectors import PodSelector, merge_selectors
 from trimtab_controller.observe.kubernetes.roster import Roster
 
-ChangedPods = Mapping[str, Pod | None]
+type ChangedPods = Mapping[str, Pod | None]
 """The latest state of pods by UID; None for one that has finished or was deleted."""
 
 

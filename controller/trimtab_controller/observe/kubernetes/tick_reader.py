@@ -41,9 +41,9 @@ _BUILT_IN_GROUPS = frozenset({"", "apps", "autoscaling"})
 OUTAGE_FAILURES = 2
 """The number of 5xx responses for built-in resources, before any success in the tick, that indicates an outage."""
 
-Selectors = dict[str, Mapping[str, str]]
+type Selectors = dict[str, Mapping[str, str]]
 """Pod selectors by the name of their Service."""
-_ReadKey = tuple[str, PodSelector | str]
+type _ReadKey = tuple[str, PodSelector | str]
 
 
 class Autoscalers:

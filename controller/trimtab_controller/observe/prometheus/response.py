@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-Labels = Mapping[str, str]
+type Labels = Mapping[str, str]
 
 
 @dataclass(slots=True)

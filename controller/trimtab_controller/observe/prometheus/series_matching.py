@@ -142,7 +142,7 @@ class SeriesLabels(NamedTuple):
     other_labels: Labels
 
 
-_PolicyLabels = tuple[str, ...]
+type _PolicyLabels = tuple[str, ...]
 _NO_LABELS: Labels = {}
 
 

@@ -43,7 +43,7 @@ from trimtab_controller.observe.prometheus.series_matching import (
 from trimtab_controller.observe.prometheus.spelling import ORIGINAL_ONLY, respell, spellings_of
 from trimtab_controller.observe.prometheus.store_lag import StoreLag, measure_store_lag
 
-QueriesByPolicy = dict[str, tuple[SignalQuery, ...]]
+type QueriesByPolicy = dict[str, tuple[SignalQuery, ...]]
 
 
 @dataclass(slots=True)

@@ -33,7 +33,7 @@ class Request:
     """Its number in the file, if its results are to be compared."""
 
 
-Send = Callable[[Request], Awaitable[Result]]
+type Send = Callable[[Request], Awaitable[Result]]
 
 
 def open_session(*, timeout_seconds: float = 600, tls: ssl.SSLContext | None = None) -> aiohttp.ClientSession:

@@ -14,7 +14,7 @@ MAX_PAUSE_SHARE = 0.01
 TARGET_PAIRS = 16
 """For a source whose rounds can have any size. More show the spread better, but less of each is at full load."""
 
-Play = Callable[[Send], Awaitable[list[Result]]]
+type Play = Callable[[Send], Awaitable[list[Result]]]
 
 
 class Source(Protocol):

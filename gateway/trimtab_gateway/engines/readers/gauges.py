@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from trimtab_gateway.engines.readers.parsing import MAX_REQUESTS, read_object, read_samples, to_number
 from trimtab_gateway.engines.reading import EngineReading, Reading
 
-ReadValues = Callable[[bytes, str, float], list[float | None]]
+type ReadValues = Callable[[bytes, str, float], list[float | None]]
 """Returns the samples of a name in a page. One outside 0 to the limit is None."""
 
 

@@ -20,8 +20,8 @@ MAX_LINE_BYTES = 8192
 """Longer lines are ignored, which bounds the memory of the cached labels."""
 _LABEL = re.compile(r'[{,]\s*(\w+)="((?:[^"\\]|\\.)*)"')
 
-Labels = Mapping[str, str]
-Sample = tuple[Labels, float | None]
+type Labels = Mapping[str, str]
+type Sample = tuple[Labels, float | None]
 
 
 def read_samples(page: bytes, name: bytes, limit: float = MAX_COUNTER) -> list[Sample]:

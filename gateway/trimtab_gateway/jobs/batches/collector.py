@@ -18,7 +18,7 @@ PREVIEW_BYTES = 64 << 10
 MAX_MOVE_BYTES = 1 << 20
 """Results move once they add up to this size. They are in Redis twice meanwhile, and smaller moves cost more calls."""
 
-LineError = tuple[str, str]
+type LineError = tuple[str, str]
 """The code and message for a line without a response."""
 CANCELLED = ("batch_cancelled", "The batch was cancelled before this request had a response.")
 EXPIRED = ("batch_expired", "The completion window ended before this request had a response.")

@@ -26,7 +26,7 @@ _BATCH_FIELDS = (
     *("finalizing_at", "completed_at", "failed_at", "expired_at", "cancelling_at", "cancelled_at"),
 )
 
-Record = dict[str, Any]
+type Record = dict[str, Any]
 """A stored file or batch."""
 
 

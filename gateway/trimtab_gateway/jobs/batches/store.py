@@ -27,7 +27,7 @@ UNFINISHED = ("validating", "in_progress", "cancelling")
 IDS_PER_CALL = 100
 """Read from each index at once. More save round trips in long lists, and are wasted in short ones."""
 
-Kind = Literal["file", "batch"]
+type Kind = Literal["file", "batch"]
 
 
 def output_file_ids(batch_id: str) -> list[str]:

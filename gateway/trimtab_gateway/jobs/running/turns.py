@@ -20,7 +20,7 @@ URGENCY_MARGIN = 2.0
 MAX_TENANTS = 10_000
 """Bounds the memory for tenants that have no jobs."""
 
-_LanesByTenant = Mapping[str, Sequence[LaneState]]
+type _LanesByTenant = Mapping[str, Sequence[LaneState]]
 _POSITION = attrgetter("position_seconds")
 
 

@@ -22,7 +22,7 @@ REFERENCE_BYTES = 512
 """A packed result names its body within this many bytes."""
 _REFERENCE = re.compile(NAME.pattern.encode())
 
-Holder = Callable[[list[str]], Awaitable[Iterable[bytes | None]]]
+type Holder = Callable[[list[str]], Awaitable[Iterable[bytes | None]]]
 """Returns the packed requests and results of these jobs that are kept outside their queue."""
 
 

@@ -49,7 +49,7 @@ GOAL_HOURS_RATIO = 1.05
 MAX_STARTS_PER_DAY = 45
 GOAL_STARTS_PER_DAY = 12
 
-Runs = Mapping[str, Run]
+type Runs = Mapping[str, Run]
 """One day's runs, by scaler."""
 
 

@@ -32,7 +32,7 @@ CPU_WINDOW_TICKS = 3
 SLOTS = 1
 """Every server behind the gateway has one core or one GPU slot."""
 
-TunableRun = Callable[[int, float], Result]
+type TunableRun = Callable[[int, float], Result]
 """Runs a scaler with a setting, until the day ends or it has more violations than given."""
 
 

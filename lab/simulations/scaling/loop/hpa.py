@@ -27,7 +27,7 @@ IDLE_CORES = 0.01
 GPU_SERVER_CORES = 1.0
 """What a full server uses to feed its GPU. One without a GPU uses its whole request."""
 
-Usage = dict[str, PodMetric] | Failed
+type Usage = dict[str, PodMetric] | Failed
 """In thousandths of the request, or of a core for a target in cores, by pod."""
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from lab.simulations.scaling.loop.scenes import ScalingScene
 
-Document = dict[str, Any]
+type Document = dict[str, Any]
 NAMESPACE = "models"
 NAME = "model"
 PORT = 8000

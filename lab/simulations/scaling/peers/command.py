@@ -23,7 +23,7 @@ from lab.simulations.scaling.service import ALLOWED_VIOLATION_RATIO, SYNC_SECOND
 MIN_WITHIN_SLO_PERCENT = 93.0
 MAX_PEER_LEAD_SCENES = 2
 
-Run = Callable[[SlotScene, Sequence[Request]], Fleet]
+type Run = Callable[[SlotScene, Sequence[Request]], Fleet]
 PEERS: dict[str, Run] = {
     # Knative and Ray Serve drain a replica themselves, so they get all the time that it takes.
     "knative": lambda scene, requests: Fleet(scene, grace_seconds=inf, stops_idle_first=False).run(Knative(), requests),
