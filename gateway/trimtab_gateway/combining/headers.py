@@ -4,10 +4,12 @@ import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
+from trimtab_gateway.request.hop_by_hop import HOP_BY_HOP_PATTERN
+
 type Header = tuple[str, str]
 
 _TRANSFER = (
-    "connection|keep-alive|proxy-.*|te|trailer|transfer-encoding|upgrade|expect|priority|content-length"
+    f"{HOP_BY_HOP_PATTERN}|proxy-.*|trailer|expect|priority|content-length"
     "|accept-encoding|content-md5|(content-|repr-)?digest|etag|x-envoy-.*"
 )
 _GATEWAY = ":method|:path|:scheme|x-trimtab-(key-digest|lease|job|job-id|peer)"

@@ -26,13 +26,14 @@ from trimtab_gateway.jobs.services import Capacity, Services
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.pool.apps import OPENAPI_PATH, is_html
 from trimtab_gateway.request.headers import ACCESS_HEADER, JOB_HEADER, MODELS_HEADER, SERVICE_HEADER
+from trimtab_gateway.request.hop_by_hop import HOP_BY_HOP_PATTERN
 from trimtab_gateway.request.job_check import CHECK_HEADER, PAGE_STEP, JobCheck
 
 MAX_RESULT_BYTES = 128 << 20
 MAX_HEADER_BYTES = 1 << 17
 """More than Envoy lets through."""
 _UNSTORED_HEADER = re.compile(
-    r"connection|content-length|date|keep-alive|proxy-.*|server|set-cookie|te|trailer|transfer-encoding|upgrade"
+    rf"{HOP_BY_HOP_PATTERN}|content-length|date|proxy-.*|server|set-cookie|trailer"
     rf"|x-envoy-.*|{CAUSE_HEADER}|{CHECK_HEADER}",
     re.IGNORECASE,
 )

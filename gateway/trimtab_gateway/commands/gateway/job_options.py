@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, cast
 
 from trimtab_common.errors import ConfigError
 from trimtab_common.settings import read_secret
+from trimtab_gateway.request.hop_by_hop import HOP_BY_HOP_PATTERN
 from trimtab_gateway.request.operators import Operators
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ MIN_SECRET_BYTES = 16
 _HEADER_NAME = re.compile(r"[a-z0-9_-]+")
 _UNSTORABLE_HEADER = re.compile(
     r".*(authorization|api[-_]?key|cookie).*|x-(trimtab|envoy)-.*"
-    r"|host|connection|content-length|expect|prefer|te|transfer-encoding|upgrade"
+    rf"|{HOP_BY_HOP_PATTERN}|host|content-length|expect|prefer"
 )
 _DEPENDENT_OPTIONS = (
     *("jobs_keep", "jobs_max_backlog", "jobs_headers", "jobs_webhook_urls", "jobs_webhook_secret_file"),

@@ -4,14 +4,15 @@ import re
 from collections.abc import Container, Iterable
 from typing import NamedTuple
 
+from trimtab_gateway.request.hop_by_hop import HOP_BY_HOP_PATTERN
+
 AFFINITY_COOKIE = re.compile(r"\btrimtab-[0-9a-f]+=[0-9a-f]+")
 MAX_DROPPED_NAMES = 32
 MAX_NAME_CHARACTERS = 64
 """With the number above, keeps the list of dropped names within the first line of a stored result."""
 _OF_SUBMISSION = re.compile(
-    r"accept-encoding|connection|content-length|expect|host|http2-settings|keep-alive|proxy-connection|te|trailer"
-    r"|transfer-encoding|upgrade|x-forwarded-(for|proto)|x-stainless-.*"
-    r"|idempotency-key|prefer|x-(envoy|trimtab)-.*"
+    rf"{HOP_BY_HOP_PATTERN}|accept-encoding|content-length|expect|host|http2-settings|trailer"
+    r"|x-forwarded-(for|proto)|x-stainless-.*|idempotency-key|prefer|x-(envoy|trimtab)-.*"
 )
 """Headers that describe one transfer, or that are addressed to the gateway."""
 _CREDENTIAL_NAME = re.compile(

@@ -33,11 +33,12 @@ from trimtab_gateway.jobs.storage.room import Work
 from trimtab_gateway.jobs.storage.store import Storage
 from trimtab_gateway.jobs.webhooks.delivery import WEBHOOK_HEADER, Webhooks
 from trimtab_gateway.request.headers import KEY_HEADERS, PRIORITY_HEADER, Request
+from trimtab_gateway.request.hop_by_hop import HOP_BY_HOP_HEADERS
 
 DEADLINE_HEADER = "x-trimtab-deadline"
 RESTARTED_STATES = ("failed", "cancelled", "expired")
 """A job in one of these states starts again if its `Idempotency-Key` is repeated."""
-_CONNECTION_HEADERS = ("connection", "content-length", "keep-alive", "trailer", "transfer-encoding", "upgrade")
+_TRANSFER_HEADERS = (*HOP_BY_HOP_HEADERS, "content-length", "trailer")
 _WAIT = re.compile(r"""(?:^|[\s,;])wait\s*[=:]\s*"?([0-9]{1,9})""", re.IGNORECASE)
 
 
@@ -265,7 +266,7 @@ def _download_headers(response: StoredResponse) -> CIMultiDict[str]:
     headers = CIMultiDict(
         (name, value)
         for name, value in response.headers.items()
-        if name.lower() not in _CONNECTION_HEADERS and not name.lower().startswith("access-control-")
+        if name.lower() not in _TRANSFER_HEADERS and not name.lower().startswith("access-control-")
     )
     parts = headers.get("Content-Disposition", "").split(";")
     parameters = parts if "=" in parts[0] else parts[1:]

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.decide.tables import table
+from support.hop_by_hop import HOP_BY_HOP
 
 from trimtab_gateway.combining.batch import Batch, Indivisible
 from trimtab_gateway.combining.headers import merge_equal, select_returned
@@ -126,6 +127,14 @@ def test_only_similar_bodies_are_combined(first, second, is_combined):
 def test_only_headers_that_cannot_change_the_response_may_differ(name, may_differ):
     first, second = (part({"input": "a"}, headers={name: value}) for value in "12")
     assert Batch(first, 32, 32).add(second) is may_differ
+
+
+@pytest.mark.parametrize("name", [name.lower() for name in HOP_BY_HOP])
+def test_a_hop_by_hop_header_may_differ_and_passes_in_neither_direction(name):
+    first, second = (part({"input": "a"}, headers={name: value}) for value in "12")
+    assert Batch(first, 32, 32).add(second)
+    assert merge_equal([[f"{name}:1"], [f"{name}:1"]]) == {}
+    assert select_returned([(name, "1")]) == []
 
 
 def test_the_server_gets_the_equal_headers_and_the_members_those_that_still_hold():

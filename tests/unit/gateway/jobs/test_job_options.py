@@ -3,6 +3,7 @@
 import argparse
 
 import pytest
+from support.hop_by_hop import HOP_BY_HOP
 
 from trimtab_common.errors import ConfigError
 from trimtab_gateway.commands.gateway import job_options
@@ -51,6 +52,12 @@ def test_lists_numbers_and_secrets_are_accepted_in_several_spellings(tmp_path):
 def test_an_invalid_option_names_its_cause(flags, message):
     with pytest.raises(ConfigError, match=message):
         configure(*flags.split())
+
+
+@pytest.mark.parametrize("name", HOP_BY_HOP)
+def test_a_hop_by_hop_header_cannot_be_named_for_storage(name):
+    with pytest.raises(ConfigError, match=f"{name.lower()} .* cannot be stored"):
+        configure("--jobs", f"--jobs-headers={name}")
 
 
 def test_no_caller_is_an_operator_by_default():

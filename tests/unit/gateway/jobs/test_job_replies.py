@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import web
+from support.hop_by_hop import HOP_BY_HOP
 
 from trimtab_gateway.envoy_config.job_routes import CAUSE_HEADER
 from trimtab_gateway.jobs.formats import StoredRequest
@@ -47,6 +48,15 @@ def test_a_job_has_its_callers_host_and_keeps_the_servers_headers_without_cookie
     assert (seen["host"], seen["x-forwarded-proto"]) == ("api.example:8443", "https")
     assert (seen["x-trimtab-job"], seen["x-trimtab-job-id"]) == ("run 10.0.0.1:80", "job_1.a.b")
     assert (dict(reply.response.headers), reply.server, reply.is_from_server) == (kept, "10.0.0.2:80", True)
+
+
+def test_a_result_is_stored_without_hop_by_hop_headers(exchange):
+    async def stream():
+        yield b"result"
+
+    _, reply = exchange(headers=HOP_BY_HOP | {"Transfer-Encoding": "chunked", "X-Seed": "42"}, body=stream())
+    assert reply.response.headers["X-Seed"] == "42"
+    assert [name for name in HOP_BY_HOP if name in reply.response.headers] == []
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
+from support.hop_by_hop import HOP_BY_HOP
 
 from trimtab_gateway.jobs.api.submission import Submissions
 from trimtab_gateway.jobs.batches.api import BatchApi
@@ -68,6 +69,11 @@ def test_a_credential_is_dropped_and_named(name, value):
 )
 def test_a_header_for_the_gateway_is_neither_stored_nor_named(name):
     stored = read("/predict", {name: "1"})
+    assert (stored.headers, stored.client, stored.dropped_headers) == ({}, {}, ())
+
+
+def test_hop_by_hop_headers_are_neither_stored_nor_named():
+    stored = read("/predict", HOP_BY_HOP)
     assert (stored.headers, stored.client, stored.dropped_headers) == ({}, {}, ())
 
 
