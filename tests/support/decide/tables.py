@@ -7,7 +7,7 @@ from support.decide.decide_world import view
 from support.decide.rule_world import fleet, web_policy
 
 from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow
-from trimtab_controller.decide.replicas.measure.load import measure_load
+from trimtab_controller.decide.replicas.measure.load import measure_load, without_bottleneck_backlog
 from trimtab_controller.decide.replicas.measure.observation import Observation
 from trimtab_controller.decide.replicas.size.floor import Tick
 from trimtab_controller.model.plan import AdmissionLevel
@@ -72,9 +72,9 @@ def replicas_of(floor):
 
 def with_load(view):
     """Return the first two arguments of most scaling rules."""
-    return view, measure_load(view)
+    return view, without_bottleneck_backlog(view, measure_load(view))
 
 
 def tick_of(view, model=None):
     """Return what a floor reads."""
-    return Tick(*with_load(view), model or CapacityModel())
+    return Tick(*with_load(view), model or CapacityModel(), view.policy.spec.scaling, warm_up_seconds=180.0)

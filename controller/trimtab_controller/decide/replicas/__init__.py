@@ -7,8 +7,8 @@ Each tick runs four steps. Each has a folder, which imports only from those befo
 3. `hold` the replicas that should stay although the load needs fewer now.
 4. `plan` the write: the bounds and targets, as far as the guards allow.
 
-Start reading at `controller.decide_scaling`. It completes the policy (`effective_spec`, `default_targets`), runs step 1
-(`measure.load`, `learning`), then steps 2 and 3 (`assessment`), and then step 4. `pipeline` lists every floor.
+Start reading at `controller.decide_scaling`. It chooses one of the sizing `methods`, completes the policy
+(`effective_spec`, `default_targets`), and runs the steps. A method lists its floors, and `plan.holds` lists the holds.
 
 A *floor* is a lower bound on the replicas, with its reason. The *demand* is the floor for the arriving load. The
 *capacity* is the load that one replica sustains within the SLO. `rules.min` and `rules.max` are the policy's ranges for

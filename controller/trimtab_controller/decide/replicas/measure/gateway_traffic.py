@@ -8,7 +8,6 @@ from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.measure import traffic_history
 from trimtab_controller.decide.replicas.measure.slot_speed import has_known_slots, measure_speed, units_per_replica
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.slots_state import SlotsState
 from trimtab_controller.model.snapshot import Unknown, known
 
@@ -52,16 +51,13 @@ def reports_own_rate(view: ServiceView) -> bool:
     return spec.has_signals and Signal.RATE in spec.measured_signals
 
 
-def is_sized_by_slots(view: ServiceView, state: ReplicasState) -> bool:
-    """Return whether this rule replaces the capacity model, which is better where only the servers know enough."""
-    slots = state.slots
-    if slots is None:
-        return False
+def can_size_fleet(view: ServiceView, slots: SlotsState, *, has_crashed: bool) -> bool:
+    """Return whether the gateways' counts can size the fleet. Where only the servers know enough, they cannot."""
     if not reports_own_rate(view):
         return True
     if slots.complete_since is None and _has_load_risen(view, slots):
         return False
-    is_trusted = has_known_slots(slots) and state.crashes.episode is None
+    is_trusted = has_known_slots(slots) and not has_crashed
     return slots.reading.totals.arrivals > 0 and is_trusted and not _is_bypassed(view, slots)
 
 

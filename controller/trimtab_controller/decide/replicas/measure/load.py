@@ -18,7 +18,6 @@ from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.queues import total_queue
 from trimtab_controller.decide.replicas.measure.admission_load import callers_level, overload_reason
-from trimtab_controller.decide.replicas.measure.gateway_traffic import needs_server_metrics
 from trimtab_controller.decide.replicas.measure.worker_queue import (
     UsableReplicas,
     find_bottleneck,
@@ -30,7 +29,6 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Reason
 from trimtab_controller.model.snapshot import Known, QueueView, known
-from trimtab_controller.model.step_states import WorkersState
 
 STANDING_SECONDS = 60.0
 """A queue is standing once it has lasted this long. Shorter adds replicas for a burst that is about to drain."""
@@ -48,7 +46,7 @@ class Load:
         lost_replicas: the pods that have served, and are unready now. They count against minReplicas until they go.
         in_servers: the requests that are known to wait in the servers and their sockets.
         at_gateways: the requests that wait for admission.
-        queue: the workers' queue and the HTTP jobs, without a backlog behind the bottleneck; None if that is unknown.
+        queue: the workers' queue and the HTTP jobs; None if that is unknown.
         in_workers_queue: the workers' part of its depth; None if that is unknown.
         bottleneck: set while the workers' queue stands for another reason than a lack of replicas.
         usable: how many replicas the workers' backlog can fill within `concurrency.max`.
@@ -91,22 +89,13 @@ class Load:
         return self.is_work_waiting or self.level.slow is not None
 
 
-def measure_load(
-    view: ServiceView, worker_state: WorkersState | None = None, *, is_sized_by_slots: bool = False
-) -> Load:
-    """Return this tick's load. The rule for slots judges a backlog behind a bottleneck itself, so it sees all of it."""
+def measure_load(view: ServiceView, *, are_workers_in_pods: bool = False) -> Load:
+    """Return this tick's load."""
     level = callers_level(view)
-    if is_sized_by_slots and not needs_server_metrics(view):
-        level = replace(level, missing=())
-    bottleneck = None if view.policy.spec.scaling is None else find_bottleneck(view, worker_state)
+    is_scaled = view.policy.spec.scaling is not None
+    bottleneck = find_bottleneck(view, are_workers_in_pods=are_workers_in_pods) if is_scaled else None
     workers = known(view.service.queue)
-    queue = view.queue
     in_list = 0 if workers is None else workers.in_list
-    usable = None if in_list else most_usable_replicas(view)
-    if workers is not None and bottleneck is not None and not is_sized_by_slots:
-        workers = replace(workers, depth=in_list)
-        queue = total_queue(replace(view.service, queue=Known(workers)))
-        usable = None
     for_replicas = workers.depth if workers is not None and bottleneck is None and published_limit(view) else in_list
 
     replicas = len(view.serving)
@@ -124,16 +113,25 @@ def measure_load(
         lost_replicas=sum(map(_is_lost, view.fleet)),
         in_servers=in_servers,
         at_gateways=view.waiting_at_gateways,
-        queue=_with_running_items(view, queue),
+        queue=_with_running_items(view, view.queue),
         in_workers_queue=None if workers is None else workers.depth,
         bottleneck=bottleneck,
-        usable=usable,
+        usable=None if in_list else most_usable_replicas(view),
         gateway_overload=overload_reason(view),
         queued_share=queued_share,
         has_server_backlog=has_server_backlog,
         are_servers_full=has_server_backlog and queued_share >= 0.5 and any(map(_is_working, view.serving)),
         has_stored_backlog=for_replicas > replicas and for_replicas > served_within_target > 0.0,
     )
+
+
+def without_bottleneck_backlog(view: ServiceView, load: Load) -> Load:
+    """Return the load without the part of the workers' queue that waits for something else than replicas."""
+    workers = known(view.service.queue)
+    if workers is None or load.bottleneck is None:
+        return load
+    queue = total_queue(replace(view.service, queue=Known(replace(workers, depth=workers.in_list))))
+    return replace(load, queue=_with_running_items(view, queue), in_workers_queue=workers.in_list, usable=None)
 
 
 def has_standing_queue(view: ServiceView, queue_since: float | None) -> bool:

@@ -45,6 +45,17 @@ class PendingReplicas:
     stuck: Reason | None = None
 
 
+def learn_warm_up(
+    view: ServiceView, before: tuple[PodStartup, ...], watched_since: float | None
+) -> tuple[tuple[PodStartup, ...], float]:
+    """Return the startups with those of this tick, and the warm-up time that all rules plan with."""
+    rules = view.policy.spec.scaling
+    if rules is None:
+        return before, DEFAULT_WARM_UP_SECONDS
+    startups = record_pod_startups(view, before, watched_since)
+    return startups, warm_up_seconds(rules.warmUp, startups)
+
+
 def warm_up_seconds(configured_seconds: float | None, pods: tuple[PodStartup, ...]) -> float:
     """Return the configured warm-up time, or else the 90th percentile of recent pod startups, or else the default."""
     if configured_seconds is not None:

@@ -7,7 +7,6 @@ from typing import NamedTuple
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import QueueView, known
-from trimtab_controller.model.step_states import WorkerPlace, WorkersState
 
 REACHED_LIMIT_SHARE = 0.9
 """The limit is reached once this share of it is in flight. Higher takes a slot that changes hands for a free one."""
@@ -20,7 +19,7 @@ class UsableReplicas(NamedTuple):
     reason: Reason
 
 
-def find_bottleneck(view: ServiceView, workers: WorkersState | None) -> UsableReplicas | None:
+def find_bottleneck(view: ServiceView, *, are_workers_in_pods: bool = False) -> UsableReplicas | None:
     """Return why requests wait for something else than replicas, and the replicas for those that run; else None.
 
     That is `concurrency.max`, a pause, or a lack of workers.
@@ -30,8 +29,7 @@ def find_bottleneck(view: ServiceView, workers: WorkersState | None) -> UsableRe
     if queue is None or queue.depth <= 0 or not limit:
         return None
     in_flight = count_running(view)
-    are_in_pods = workers is not None and workers.place is WorkerPlace.IN_PODS and is_every_replica_busy(view)
-    if is_below_limit(view) and not are_in_pods:
+    if is_below_limit(view) and not (are_workers_in_pods and is_every_replica_busy(view)):
         # With fewer replicas, the workers would reach the limit, and the backlog would look like demand again.
         replicas = floor(in_flight / (REACHED_LIMIT_SHARE * _slots_per_replica(view, limit))) + 1
         return UsableReplicas(replicas, Code.WorkersBelowLimit(waiting=queue.depth, in_flight=in_flight, limit=limit))

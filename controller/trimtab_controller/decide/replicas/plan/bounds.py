@@ -2,12 +2,14 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from trimtab_common.policy.scaling_section import Bound, Scaling
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.measure.warmup import PendingReplicas
 from trimtab_controller.decide.replicas.plan.guards import MAX, MIN
-from trimtab_controller.decide.replicas.size.floor import Floor
+from trimtab_controller.decide.replicas.size.demand import DemandEstimate
+from trimtab_controller.decide.replicas.size.floor import Floor, Floors
 from trimtab_controller.model.reason import Code, Reason
 
 
@@ -55,6 +57,21 @@ class ScalingSignals:
         if self.not_calm.code is Code.MissingData:  # this may never end by itself, so it is reported
             return self.not_calm
         return Code.NotCalm(seconds=seconds).and_(self.not_calm)
+
+
+class Assessment(NamedTuple):
+    """A sizing method's verdict.
+
+    Args:
+        held: why more replicas would not help, if they would not.
+        under_pressure: whether the SLO is being missed in a way that a step up would fix.
+    """
+
+    demand: DemandEstimate
+    signals: ScalingSignals
+    floors: Floors
+    held: Reason | None
+    under_pressure: bool = False
 
 
 def propose_min_replicas(rules: Scaling, current: int, signals: ScalingSignals) -> Move:

@@ -91,7 +91,7 @@ def respect_running_replicas(move: Move, context: GuardContext) -> Move:
     )
 
 
-Guard = Callable[[Move, GuardContext], Move]
+type Guard = Callable[[Move, GuardContext], Move]
 BOUND_GUARDS: Sequence[Guard] = (
     enforce_cooldown,
     enforce_policy_range,

@@ -1,35 +1,26 @@
 """Summarize a scaling decision for the GPU pool, which weighs it against those of the other members."""
 
-from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.plan import preconditions
-from trimtab_controller.decide.replicas.plan.bounds import ScalingSignals
+from trimtab_controller.decide.replicas.plan.bounds import Assessment
 from trimtab_controller.decide.replicas.plan.keda_metric import policy_minimum
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
-from trimtab_controller.decide.replicas.size.floor import Floor
+from trimtab_controller.decide.replicas.size.floor import Tick, highest_floor
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.hpa_documents.own_metric import reads_trimtab
 from trimtab_controller.model.plan import ReplicaNeed
 from trimtab_controller.model.reason import Code, Reason
 
 
-def summarize_need(
-    view: ServiceView,
-    load: Load,
-    rules: Scaling,
-    demand: DemandEstimate,
-    signals: ScalingSignals,
-    *,
-    required: Floor | None,
-    scheduled: Floor | None,
-    desired: int | None,
-) -> ReplicaNeed:
+def summarize_need(tick: Tick, assessment: Assessment, desired: int | None) -> ReplicaNeed:
     """Return what the service needs and wants, regardless of its current bounds.
 
     Args:
-        required: the replicas that a schedule, an overload at the gateways or a trial asks for.
         desired: the value of `trimtab_desired_replicas`.
     """
+    view, load, rules = tick.view, tick.load, tick.rules
+    demand, signals, floors = assessment.demand, assessment.signals, assessment.floors
+    required = highest_floor((floors.required, floors.trial))
     hpa = view.hpa
     needed = max(demand.load_replicas, 0 if required is None else required.replicas)
     wanted = min(signals.floor_replicas, rules.min.ceiling)
@@ -46,7 +37,7 @@ def summarize_need(
         ceiling=rules.max.ceiling,
         load=needed,
         peak_load=demand.peak_replicas,
-        scheduled=0 if scheduled is None else scheduled.replicas,
+        scheduled=0 if floors.scheduled is None else floors.scheduled.replicas,
         wanted=wanted,
         why_not_lower=_why_not_lower(view, load, demand, follows_demand=follows_demand),
     )

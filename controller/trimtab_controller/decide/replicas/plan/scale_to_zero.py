@@ -16,12 +16,7 @@ from trimtab_common.policy.schema import Mode
 from trimtab_common.scaler_kinds import HPA
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling
-from trimtab_controller.decide.replicas.measure.warmup import (
-    DEFAULT_WARM_UP_SECONDS,
-    MIN_STARTUP_SAMPLES,
-    warm_up_seconds,
-    without_pending,
-)
+from trimtab_controller.decide.replicas.measure import warmup
 from trimtab_controller.decide.replicas.plan import keda_metric, preconditions
 from trimtab_controller.decide.replicas.plan.guards import MIN
 from trimtab_controller.decide.replicas.plan.hpa_plan import with_hold
@@ -59,9 +54,11 @@ UNDONE_SECONDS = 60.0
 A longer time would also warn about deliberate starts."""
 
 
-def plan_sleep_and_wake(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
+def plan_sleep_and_wake(
+    view: ServiceView, state: ReplicasState, plan: Plan, warm_up_seconds: float
+) -> tuple[Plan, ReplicasState]:
     """Override the autoscaler's plan to scale to zero and back, where the policy has `idleAfter`."""
-    plan, state = _plan_life_cycle(view, state, plan)
+    plan, state = _plan_life_cycle(view, state, plan, warm_up_seconds)
     plan = replace(plan, desired_replicas=keda_metric.limit_desired(view, plan.desired_replicas))
     state = keda_metric.track_zero(view, state, plan.desired_replicas)
     if state.desired_rose_at is not None and view.serving and (rules := effective_scaling(view)):
@@ -69,7 +66,9 @@ def plan_sleep_and_wake(view: ServiceView, state: ReplicasState, plan: Plan) -> 
     return _with_hold(plan, keda_metric.why_sleep_is_impossible(view)), state
 
 
-def _plan_life_cycle(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
+def _plan_life_cycle(
+    view: ServiceView, state: ReplicasState, plan: Plan, warm_up_seconds: float
+) -> tuple[Plan, ReplicasState]:
     """Plan the next step of a service that runs, starts or sleeps."""
     scale, hpa = view.scale, view.hpa
     is_marked = hpa is not None and ASLEEP in hpa.annotations
@@ -83,12 +82,12 @@ def _plan_life_cycle(view: ServiceView, state: ReplicasState, plan: Plan) -> tup
     if rules is None or scale is None or not isinstance(view.service.hpa, Known):
         plan = _keep_one_replica(plan) if view.serving else plan
         return _keep_callers_waiting(plan, view, rules, state), replace(state, idle=None)
-    warm_up = warm_up_seconds(rules.warmUp, state.warm_ups)
-    scheduled = schedule.schedule_floor(rules, view.now, view.policy.spec.interval, warm_up)
+    scheduled = schedule.schedule_floor(rules, view.now, view.policy.spec.interval, warm_up_seconds)
     if scale.spec_replicas == 0:
         record = _current_record(view, rules, previous)
         if hpa is not None or record is not None:
-            plan = _plan_at_zero(plan, view, rules, state, scheduled, record=record)
+            for_due_jobs = due_jobs.due_jobs_floor(view, 0.0, warm_up_seconds)
+            plan = _plan_at_zero(plan, view, rules, state, highest_floor((scheduled, for_due_jobs)), record=record)
         if record is not None or rules.scaler != HPA:  # what the load needed before the sleep must not size the wake
             state = replace(state, recent_demand=RecentDemandState(), crashes=CrashState())
         return plan, replace(state, idle=None, request_count=None, asleep=_record_to_keep(plan, view, record, previous))
@@ -257,8 +256,8 @@ def _may_sleep_early(view: ServiceView, rules: Scaling, state: ReplicasState, id
     traffic = known(view.service.traffic)
     if traffic is not None and not all(work.is_idle for work in traffic.endpoints.values()):
         return False
-    startup_seconds = wake_seconds(rules, replace(state, warm_ups=without_pending(state.warm_ups)))
-    return idle_seconds >= (DEFAULT_WARM_UP_SECONDS if startup_seconds is None else startup_seconds)
+    startup_seconds = wake_seconds(rules, replace(state, warm_ups=warmup.without_pending(state.warm_ups)))
+    return idle_seconds >= (warmup.DEFAULT_WARM_UP_SECONDS if startup_seconds is None else startup_seconds)
 
 
 def _reset_minimum(plan: Plan, view: ServiceView, hpa: HpaView, rules: Scaling, reason: Reason) -> Plan:
@@ -290,8 +289,6 @@ def _plan_at_zero(
     """Wake the workload when it is needed, if Trimtab put it to sleep. Under KEDA, only publish the number."""
     hpa = view.hpa
     pause = parse_pause(None if hpa is None else hpa.paused, view.now)
-    due_floor = due_jobs.due_jobs_floor(view, 0.0, warm_up_seconds(rules.warmUp, state.warm_ups))
-    scheduled = highest_floor((scheduled, due_floor))
     reason = _evidence_of_use(view) or (None if scheduled is None else scheduled.reason)
     reason = reason or (Code.SleepsNoMore() if rules.idleAfter is None else None)
     minimum = 1 if hpa is None else max(1, hpa.spec.min_replicas)
@@ -332,9 +329,9 @@ def _was_replaced(view: ServiceView, record: SleepRecord) -> bool:
 
 def wake_seconds(rules: Scaling, state: ReplicasState) -> float | None:
     """Return how long a cold start takes, or None if no pod startup has been seen."""
-    if rules.warmUp is None and len(state.warm_ups) < MIN_STARTUP_SAMPLES:
+    if rules.warmUp is None and len(state.warm_ups) < warmup.MIN_STARTUP_SAMPLES:
         return max((pod.seconds for pod in state.warm_ups), default=None)
-    return warm_up_seconds(rules.warmUp, state.warm_ups)
+    return warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
 
 
 def _count_requests(view: ServiceView) -> RequestCount | None:

@@ -31,7 +31,7 @@ from trimtab_controller.decide.replicas.size.demand import (
     RecentPeak,
 )
 from trimtab_controller.decide.replicas.size.due_jobs import due_jobs_floor
-from trimtab_controller.decide.replicas.size.floor import Floor, highest_floor
+from trimtab_controller.decide.replicas.size.floor import Floor, Tick, highest_floor
 from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import BacklogTerms, DemandCalculation, ReplicaCapacity, SlotCalculation
@@ -188,11 +188,14 @@ def _own_share(view: ServiceView) -> float:
     return len(view.serving) / (len(view.serving) + others) if view.serving else 1.0
 
 
-def backlog_floor(view: ServiceView, state: SlotsState | None, warm_up_seconds: float) -> Floor | None:
+def backlog_floor(tick: Tick) -> Floor | None:
     """Return the replicas for requests that pile up, which the capacity model sees only once they have finished."""
-    if state is None or not state.spans or not slot_limits.has_queue(view, state, count_open_work(view, state)):
+    view, state = tick.view, tick.model.slots
+    if tick.rules.demand is None or state is None or not state.spans:
         return None
-    return size_fleet(view, state, warm_up_seconds).floor
+    if not slot_limits.has_queue(view, state, count_open_work(view, state)):
+        return None
+    return size_fleet(view, state, tick.warm_up_seconds).floor
 
 
 def estimate_slot_demand(

@@ -81,13 +81,18 @@ def crash_floor(tick: Tick, state: CrashState) -> Floor | None:
     return Floor(replicas, reason)
 
 
+def has_recent_crashes(state: CrashState) -> bool:
+    """Return whether crashes have shown an overload within the last hours."""
+    return state.episode is not None
+
+
 def capacity_after_crash(tick: Tick, state: CrashState) -> float | None:
     """Return a lower capacity if crashes have just shown an overload, so that the replicas which they add stay."""
     episode = state.episode
     return MIN_LOAD_SHARE * episode.throughput if episode is not None and episode.at == tick.view.now else None
 
 
-def why_crashes_add_no_more(tick: Tick, state: CrashState, warm_up_seconds: float) -> Reason | None:
+def why_crashes_add_no_more(tick: Tick, state: CrashState) -> Reason | None:
     """Return a reason if servers have crashed again since the last replica that crashes may add has started."""
     view = tick.view
     floor = crash_floor(tick, state)
@@ -95,7 +100,7 @@ def why_crashes_add_no_more(tick: Tick, state: CrashState, warm_up_seconds: floa
         return None
     pods = (member.seen for member in view.fleet if member.seen)
     added_at = max((pod.created_at or 0.0 for pod in pods), default=0.0)
-    if state.episode.at <= added_at + warm_up_seconds:
+    if state.episode.at <= added_at + tick.warm_up_seconds:
         return None
     namespace = view.policy.metadata.namespace
     return Code.CrashesContinue(replicas=len(view.fleet), pod=state.episode.pod, namespace=namespace)

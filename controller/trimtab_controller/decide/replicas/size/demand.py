@@ -1,8 +1,9 @@
-"""The demand: the replicas that the arriving load needs. Both ways of sizing a fleet return it in this form."""
+"""The demand: the replicas that the arriving load needs. Every sizing method returns it in this form."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.model.plan import DemandCalculation, ReplicaCapacity
 from trimtab_controller.model.reason import Reason
@@ -74,3 +75,7 @@ class DemandEstimate:
     def is_complete(self) -> bool:
         """Return whether the floor is known, and rests on data from every replica."""
         return self.floor is not None and not self.missing
+
+    def staying_replicas(self, rules: Scaling, *floors: Floor | None) -> int:
+        """Return the replicas that the policy, the hold and these floors keep in any case."""
+        return max(rules.min.floor, self.state.stabilized_replicas, *(floor.replicas for floor in floors if floor))

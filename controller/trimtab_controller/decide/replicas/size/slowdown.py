@@ -32,7 +32,7 @@ RETRY_SECONDS = 900.0
 
 def track_slowdown(tick: Tick, state: SlowdownState | None) -> SlowdownState | None:
     """Note a slowdown once the rates cover it, and judge the step that it has caused."""
-    view, load, model = tick
+    view, load, model = tick.view, tick.load, tick.model
     if not load.is_behind or model.capacity is None or view.policy.spec.is_llm:
         return None if state is None or view.now - state.seen_at > MEMORY_SECONDS else state
     state = state or SlowdownState(view.now, view.now, _proven_work(model.capacity))
@@ -65,7 +65,7 @@ def _judge_step(before: SlowdownState, seen: SlowdownState) -> SlowdownState:
 
 def slowdown_ceiling(tick: Tick, state: SlowdownState | None) -> Floor | None:
     """Return the most replicas that the load may ask for, or None without a slowdown."""
-    view, load, model = tick
+    view, load, model = tick.view, tick.load, tick.model
     if state is None or not state.replicas or model.arrivals is None or (state.has_helped and not load.is_behind):
         return None
     step = state.replicas if state.has_helped else max(int(FIRST_STEP_SHARE * state.replicas), 1)

@@ -61,7 +61,7 @@ def _judge_step(view: ServiceView, before: WorkersState, seen: WorkersState) -> 
 
 def workers_floor(tick: Tick, state: WorkersState | None) -> Floor | None:
     """Return the replicas that show whether the workers finish more with more of them, or that have shown it."""
-    view, load, _ = tick
+    view, load = tick.view, tick.load
     if state is None or load.bottleneck is None or not (_has_backlog(view) and is_below_limit(view)):
         return None
     may_help = state.place is WorkerPlace.UNKNOWN or (state.has_helped is not False and _are_replicas_overfilled(tick))
@@ -69,6 +69,17 @@ def workers_floor(tick: Tick, state: WorkersState | None) -> Floor | None:
         replicas = state.replicas + max(int(STEP_SHARE * state.replicas), 1) + load.lost_replicas
         return Floor(replicas, Code.TryingWorkers(replicas=replicas, in_flight=state.running))
     return Floor(state.replicas, load.bottleneck.reason) if state.has_helped else None
+
+
+def running_workers_floor(tick: Tick) -> Floor | None:
+    """Return the replicas that the running requests need while a backlog waits for something else than replicas."""
+    bottleneck = tick.load.bottleneck
+    return None if bottleneck is None else Floor(bottleneck.replicas, bottleneck.reason)
+
+
+def are_workers_in_pods(state: WorkersState | None) -> bool:
+    """Return whether added replicas have shown that the workers run inside the pods."""
+    return state is not None and state.place is WorkerPlace.IN_PODS
 
 
 def _has_backlog(view: ServiceView) -> bool:
@@ -79,7 +90,7 @@ def _has_backlog(view: ServiceView) -> bool:
 
 def _are_replicas_overfilled(tick: Tick) -> bool:
     """Return whether the replicas get several requests at once, and take clearly longer for them than usual."""
-    view, load, model = tick
+    view, load, model = tick.view, tick.load, tick.model
     usual_seconds = 0.0 if model.capacity is None else model.request_cost * model.capacity.fastest_seconds
     usually_running = load.served_rps * usual_seconds  # Little's law, which also covers a wait in the sockets
     has_settled = seconds_with_more_than(view, len(view.serving) - 1) >= settling_seconds(view)

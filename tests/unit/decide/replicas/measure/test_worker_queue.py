@@ -167,7 +167,7 @@ def test_clients_still_learn_of_a_backlog_that_replicas_cannot_drain():
 def test_requests_of_the_gateways_also_use_up_the_limit(admitted, lacks_workers):
     readings = {"published": published(4), "queue": queue(500, 2)}
     view = service(servers(4, 2.0), one_slot(), admission=gateways(in_flight=admitted), **readings)
-    assert (find_bottleneck(view, None) is not None) is lacks_workers
+    assert (find_bottleneck(view) is not None) is lacks_workers
 
 
 @table(

@@ -254,7 +254,7 @@ def test_a_new_cpu_target_settles_for_a_warm_up_a_slow_start_a_window_and_two_ti
     rules = web_policy(routing={})
     state = ReplicasState(cpu_target=CpuTargetState(70, at=985, moved_at=moved_at))
     after = learning.update_state(
-        *with_load(service(rules=rules, hpa=hpa(cpu_percent=70))), rules.spec.scaling, state, None
+        *with_load(service(rules=rules, hpa=hpa(cpu_percent=70))), rules.spec.scaling, state, None, warm_up_seconds=60
     )
     assert after.cpu_target.headroom_seconds == headroom_seconds
 
@@ -263,7 +263,10 @@ def test_a_new_cpu_target_settles_for_a_warm_up_a_slow_start_a_window_and_two_ti
 def test_missing_data_ends_a_calm_period_after_four_intervals(data_complete_at, calm_since):
     state = ReplicasState(calm_since=500, data_complete_at=data_complete_at)
     assert (
-        learning.update_state(*with_load(service(instances_complete=False)), None, state, None).calm_since == calm_since
+        learning.update_state(
+            *with_load(service(instances_complete=False)), None, state, None, warm_up_seconds=60
+        ).calm_since
+        == calm_since
     )
 
 
@@ -302,7 +305,9 @@ def test_a_schedule_ramps_up_in_the_policys_steps_rounded_to_ticks(seconds_befor
 def test_a_cooldown_starts_when_the_hpa_is_seen_to_change(before, expected):
     state = ReplicasState(hpa_min=2, hpa_max=10, hpa_seen_at=9, requests_target=50, requests_moved_at=9)
     view = service(rules=POLICY, hpa=hpa(2, 10, targets=(ResourceTarget(REQUESTS, 50),)))
-    assert_fields(learning.update_state(*with_load(view), RULES, replace(state, **before), None), expected)
+    assert_fields(
+        learning.update_state(*with_load(view), RULES, replace(state, **before), None, warm_up_seconds=60), expected
+    )
 
 
 @pytest.mark.parametrize(("percent", "after"), [(49, 50), (50, 50), (90, 90), (91, 90)])
@@ -344,5 +349,7 @@ def test_pods_that_are_not_created_are_awaited_for_two_warm_ups(missing_since, e
 @pytest.mark.parametrize(("last_at", "missed"), [(985, 1200), (9, 4800)])
 def test_an_unused_replica_misses_its_share_of_one_rate_window_at_most(last_at, missed):
     view = service([*fleet(), server("unused", 0)], POLICY)
-    state = learning.update_state(*with_load(view), RULES, ReplicasState(arrivals=ArrivalsState(last_at)), None)
+    state = learning.update_state(
+        *with_load(view), RULES, ReplicasState(arrivals=ArrivalsState(last_at)), None, warm_up_seconds=60
+    )
     assert state.missed_requests == {"unused": missed}

@@ -134,5 +134,7 @@ def test_a_pool_member_offers_its_gpus_early_only_if_keda_would_stop_it(scaled_o
     policy = rules(scaling=SCALING | {"idleAfter": "1h"})
     view = service(fleet(0, size=1), policy, hpa=scaled_object, scale=Known(ScaleView(1, 1)), callers=NOBODY)
     state = ReplicasState(sampled=True, idle=IdleState(400.0, 985.0, wanted_by="models/b"), sleep_backoff=backoff)
-    plan, state = plan_sleep_and_wake(view, state, Plan("models/m", 1000.0, need=ReplicaNeed(1, 8, 0.0, 0.0, 0, 1)))
+    plan, state = plan_sleep_and_wake(
+        view, state, Plan("models/m", 1000.0, need=ReplicaNeed(1, 8, 0.0, 0.0, 0, 1)), 60.0
+    )
     assert (plan.need.may_sleep, state.idle.announced_ticks > 0) == (sleeps, sleeps)

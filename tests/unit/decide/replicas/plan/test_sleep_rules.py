@@ -27,7 +27,7 @@ def tick(servers=None, *, interval="15s", plan=PLAN, idle=None, asleep=None, **r
     """Decide at time 1000. By default, one idle server runs."""
     readings = {"hpa": hpa(1, 4), "scale": scale(1), "callers": Known(Callers())} | readings
     view = service(fleet(0, size=1) if servers is None else servers, web_policy(SCALING, interval=interval), **readings)
-    return plan_sleep_and_wake(view, ReplicasState(sampled=True, idle=idle, asleep=asleep), plan)
+    return plan_sleep_and_wake(view, ReplicasState(sampled=True, idle=idle, asleep=asleep), plan, 60.0)
 
 
 def tick_at_zero(**arguments):
@@ -191,6 +191,6 @@ def test_under_keda_an_idle_service_resets_only_its_minimum_and_is_desired_at_ze
     why = Code.NoneReady()
     changes = (Change("limit", 5, 6, why), Change("maxReplicas", 4, 3, why, 3, Actuator.HPA))
     plan = replace(PLAN, changes=changes, holds=(Hold("limit", why), Hold("minReplicas", why)))
-    plan, _ = plan_sleep_and_wake(view, ReplicasState(sampled=True, idle=IdleState(400, 985, 1)), plan)
+    plan, _ = plan_sleep_and_wake(view, ReplicasState(sampled=True, idle=IdleState(400, 985, 1)), plan, 60.0)
     assert [(change.field, change.after) for change in plan.changes] == [("minReplicas", 0)]
     assert ([hold.field for hold in plan.holds], plan.desired_replicas) == (["limit", "replicas"], 0)

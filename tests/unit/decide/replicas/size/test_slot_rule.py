@@ -21,7 +21,7 @@ from trimtab_controller.model.slo_status import slo_status
 from trimtab_controller.model.snapshot import Known, QueueView, ServiceSnapshot, Unknown, known
 from trimtab_controller.model.traffic import EndpointTraffic
 
-Edit = Callable[[ServiceSnapshot, Fleet], ServiceSnapshot]
+type Edit = Callable[[ServiceSnapshot, Fleet], ServiceSnapshot]
 FASTAPI = {"preset": "fastapi"}
 
 
