@@ -49,7 +49,7 @@ def plan_scaling(
     context = _guard_context(tick, state, view.hpa, view.scale)
     if obstacle is not None:
         return hpa_plan.raise_held_hpa(plan, view, view.hpa, assessment.signals, context), state
-    return _adjust(plan, tick, state, assessment, view.hpa, context)
+    return _adjust(plan, tick, state, assessment, hpa=view.hpa, context=context)
 
 
 def _desired_replicas(tick: Tick, assessment: Assessment, previous: int | None) -> int | None:
@@ -70,7 +70,7 @@ def _may_raise_held_hpa(tick: Tick, state: ReplicasState) -> bool:
 
 
 def _adjust(
-    plan: Plan, tick: Tick, state: ReplicasState, assessment: Assessment, hpa: HpaView, context: GuardContext
+    plan: Plan, tick: Tick, state: ReplicasState, assessment: Assessment, *, hpa: HpaView, context: GuardContext
 ) -> tuple[Plan, ReplicasState]:
     """Move the HPA's bounds and targets, and the workload's replicas where the HPA does not lower them."""
     view = tick.view
