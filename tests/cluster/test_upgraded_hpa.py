@@ -21,7 +21,7 @@ def kubeconfig(world):
 
 
 @pytest.mark.parametrize("has_pod_metrics", [True, False])
-@pytest.mark.parametrize(("cpu", "memory"), [(70, 80), (1000, None)])
+@pytest.mark.parametrize(("cpu", "memory"), [(70, 80), (1000, None), (100_000_000, None)])
 def test_an_earlier_hpa_is_corrected_and_pods_without_requests_return_to_the_minimum(
     world, kubeconfig, cpu, memory, has_pod_metrics
 ):

@@ -5,7 +5,7 @@
 | 1 | up to 0.9 | the form of the capacity, and the scale of the instances' speeds |
 | 2 | 0.10 and 0.11 | the unit of the load, for presets whose readings have since been corrected |
 | 3 | 0.12 | the unit of the load, for TEI |
-| 4 | after 0.12 | |
+| 4 | since 0.13 | |
 
 `migrate_document` changes the layout, and `migrate_state` the values, which needs the policy and the service.
 """

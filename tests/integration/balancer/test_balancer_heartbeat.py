@@ -109,8 +109,7 @@ def test_clients_keep_sharing_counts_while_one_writes_malformed_data(lab, follow
         )
 
 
-def test_previous_release_shares_counts_with_the_current_one(lab):
-    """Its rows have no "w", and it makes a total without one."""
+def test_a_row_and_a_total_without_service_times_are_counted(lab):
     beat(lab, "new", {"n": {A: 1}, "f": {}, "w": {A: [2, 0.5]}})
     lab.client.hset(lab.keys.inflight, "old", f'{int(time.time() * 1000) + 600_000} {{"n":{{"{A}":4}},"f":{{}}}}')
     lab.client.hset(lab.keys.inflight, "total", f'{int(time.time() * 1000)} {{"clients":2,"n":{{"{A}":5}},"f":{{}}}}')

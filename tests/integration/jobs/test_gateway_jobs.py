@@ -54,10 +54,9 @@ def start_gateway(fleet, *flags, source=ROOT):
         "--kubernetes=off",
         "--jobs",
         "--jobs-operators=local",
+        "--jobs-allow-volatile-redis",
         *flags,
     ]
-    if source == ROOT:  # the previous release lacks this flag
-        command.append("--jobs-allow-volatile-redis")
     command += [f"--listen=127.0.0.1:{picker_port}", f"--redis-url={add_gateway_user(fleet)}"]
     command += [f"--envoy-config={folder / 'shipped.yaml'}", f"--envoy-dir={folder / 'envoy'}"]
     log = folder / "picker.log"
@@ -149,7 +148,6 @@ def test_gateways_of_this_release_and_the_previous_one_share_jobs_and_batches(fl
     old.submit("/hold")
     eventually(lambda: server.requests)
     work = [submit(old, "before")]
-    assert not fleet.redis.exists(f"trimtab:{{{NAMESPACE}/_jobs}}:version")
     new = start_gateway(fleet)
     work += [submit(old, "old"), submit(new, "new")]
     server.gate.set()
@@ -159,4 +157,3 @@ def test_gateways_of_this_release_and_the_previous_one_share_jobs_and_batches(fl
         assert client.result(job).ok
     assert len(server.requests) == 1 + len(work) * 21
     assert [len(client.status("/v1/batches")["data"]) for client in (old, new)] == [3, 3]
-    assert not fleet.redis.keys("*:earlier_release"), "the previous release would store large bodies inline"

@@ -35,6 +35,8 @@ STORES = [
     ("666efbb1", "shared-redis"),
     ("5e02003a", "state-dir"),
     ("5e02003a", "shared-redis"),
+    ("8cce4c37", "state-dir"),
+    ("8cce4c37", "shared-redis"),
 ]
 STORED_PORTS = {"images": 8001, "speech": 8002, "east": 8003, "west": 8004}
 STORED_RECEIVERS = {
@@ -44,6 +46,7 @@ STORED_RECEIVERS = {
     "dcabd539": b"http://127.0.0.1:28773",
     "666efbb1": b"http://127.0.0.1:28774",
     "5e02003a": b"http://127.0.0.1:28775",
+    "8cce4c37": b"http://127.0.0.1:28776",
 }
 SECRET = b"test data, and not a real secret"
 PADDING = "large enough for a file " * 1700

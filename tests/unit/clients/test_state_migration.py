@@ -102,7 +102,7 @@ def test_errors_at_the_upgrade_do_not_become_the_usual_ones_of_another_preset():
     assert fleet.memory.replicas.load.usual_errors < 0.001
 
 
-def test_the_readings_of_the_previous_release_are_not_converted_again():
+def test_the_readings_of_release_0_12_are_not_converted_again():
     fleet = UpgradedFleet("bentoml", 1.0, 0.0)
     fleet.run(LOAD_RPS, 120)
     fleet.memory = stored_without_version(fleet.rules.key, fleet.memory, has_corrected_readings=True)

@@ -160,7 +160,7 @@ def test_a_read_only_user_can_inspect_a_queue_that_is_not_migrated(reader):
         reader.status("done-0")
 
 
-def test_a_read_only_user_can_look_up_requests_beside_a_worker_of_the_previous_release(reader, connect, redis):
+def test_a_read_only_user_can_look_up_requests_in_a_queue_with_a_stored_placeholder_lease(reader, connect, redis):
     connect().resume()
     placeholder = "0:trimtab:1:0:1:0:1:0:1:0:0:places that workers of a later release hold"
     redis.zadd(f"{KEYS.prefix}:leases", {placeholder: 1})
@@ -169,7 +169,7 @@ def test_a_read_only_user_can_look_up_requests_beside_a_worker_of_the_previous_r
     assert reader.inspect().in_flight == 2
 
 
-def test_the_bytes_that_only_the_previous_release_uses_are_written_back_unchanged(connect, redis):
+def test_the_unused_bytes_of_the_stored_layout_are_written_back_unchanged(connect, redis):
     queue = connect()
     queue.resume()
     places, totals = redis.hget(KEYS.places, "places"), redis.hget(KEYS.counters, "totals")

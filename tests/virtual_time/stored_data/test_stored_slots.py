@@ -16,7 +16,15 @@ from lab.simulations.scaling.peers.fleet import Fleet
 from lab.simulations.scaling.peers.scenes import build_scene
 from trimtab_controller.clients.state_codec import decode_state
 
-STORED_REPLICAS = {"50e483d6": 13, "68575361": 12, "961051fb": 12, "dcabd539": 12, "666efbb1": 12, "5e02003a": 12}
+STORED_REPLICAS = {
+    "50e483d6": 13,
+    "68575361": 12,
+    "961051fb": 12,
+    "dcabd539": 12,
+    "666efbb1": 12,
+    "5e02003a": 12,
+    "8cce4c37": 12,
+}
 
 pytestmark = pytest.mark.parametrize("commit", STORED_REPLICAS)
 
@@ -60,7 +68,7 @@ def test_the_servers_and_the_learned_time_of_a_request_are_kept(commit):
     assert [path for path in stored_data.changed_paths(text) if path.startswith(kept)] == []
 
 
-@pytest.mark.slow(except_for=["50e483d6", "5e02003a"])
+@pytest.mark.slow(except_for=["50e483d6", "8cce4c37"])
 def test_the_replicas_continue_from_the_stored_ones_without_a_spike_or_late_requests(commit):
     scene = build_scene(lambda _: 0.2, 10.0, 30.0, startup_seconds=180.0, hours=2.25)
     controller = UpgradedController(scene, commit)
