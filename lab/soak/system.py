@@ -70,7 +70,7 @@ class System(ABC):
         self.receipts: dict[str, Receipt] = {}
         self._rng = random.Random(plan.seed)  # noqa: S311 - not a secret
         keys = [f"{tenant} {credentials(tenant)['X-Api-Key']}" for tenant in (*plan.tenants, ADMIN)]
-        (folder / "keys").write_text("version: 2\n" + "\n".join(keys) + " admin\n", encoding="utf-8")
+        (folder / "keys").write_text("\n".join(keys) + " admin\n", encoding="utf-8")
         self._flags = ["--jobs", f"--jobs-keep={jobs_keep}", f"--api-keys-file={folder}/keys", "--log-format=json"]
         self._flags.append(f"--profiles={Path(__file__).with_name('profile.yaml')}")
 

@@ -22,7 +22,6 @@ from trimtab_gateway.request.operators import Operators
 POLICIES = ("serve/a", "serve/b")
 RED = {"x-trimtab-tenant": "red", "x-trimtab-access": "application"}
 BLUE = {"x-trimtab-tenant": "blue", "x-trimtab-access": "application,high-priority,metrics"}
-WITHOUT_ROLES = {"x-trimtab-tenant": "blue"}
 ADMIN = {"x-trimtab-tenant": "ops", "x-trimtab-admin": "true"}
 
 

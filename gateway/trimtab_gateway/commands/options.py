@@ -137,7 +137,7 @@ OPTIONS = {
     "clients": (
         Option(
             "--api-keys-file FILE",
-            "require a key from this file of `version: 2` and TENANT KEY [GRANTS] lines; reread when it changes",
+            "require a key from this file of TENANT KEY [GRANTS] lines; reread when it changes",
             has_variable=True,
         ),
         Option(

@@ -7,7 +7,7 @@ from typing import Any
 
 from trimtab._clock import Clock
 from trimtab.errors import QueueError
-from trimtab_gateway.request.headers import ACCESS_HEADER, ADMIN_HEADER, TENANT_HEADER
+from trimtab_gateway.request.headers import ADMIN_HEADER, TENANT_HEADER
 from trimtab_gateway.runtime.tasks import is_cancelled
 from trimtab_gateway.services.service import JobQueues
 
@@ -66,8 +66,8 @@ def hide_other_tenants(document: Mapping[str, Any], headers: Mapping[str, str]) 
     jobs = document.get("jobs")
     if not jobs or TENANT_HEADER not in headers or ADMIN_HEADER in headers:
         return document
-    owners = {headers[TENANT_HEADER]} if ACCESS_HEADER in headers else {headers[TENANT_HEADER], "", None}
-    visible = {name: [row for row in jobs[name] if row["tenant"] in owners] for name in ("failures", "batches")}
+    tenant = headers[TENANT_HEADER]
+    visible = {name: [row for row in jobs[name] if row["tenant"] == tenant] for name in ("failures", "batches")}
     return {**document, "jobs": {**jobs, **visible, "failures_command": TENANT_FAILURES_CALL}}
 
 

@@ -1,5 +1,5 @@
 -- Applies a key's role: it refuses administrative routes, the status pages and a high priority without their grants.
--- api_key_auth names a key as "TENANT admin", "TENANT ACCESS" or "TENANT ACCESS MODELS"; without roles, as TENANT.
+-- api_key_auth names a key as "TENANT admin", "TENANT ACCESS" or "TENANT ACCESS MODELS".
 
 local TENANT_HEADER, ACCESS_HEADER, MODELS_HEADER = 'x-trimtab-tenant', 'x-trimtab-access', 'x-trimtab-models'
 -- A path that is percent-encoded more deeply is refused. The bound keeps the work for one request small.

@@ -18,7 +18,7 @@ from trimtab_gateway.envoy_config.config import (
     message,
     named,
 )
-from trimtab_gateway.envoy_config.key_file import ADMIN, VERSION_LINE, Key, KeyFile, decode, is_cut_off, parse_keys
+from trimtab_gateway.envoy_config.key_file import ADMIN, Key, KeyFile, decode, is_cut_off, parse_keys
 from trimtab_gateway.envoy_config.picker_approval import approval_filter, refusal_mapper
 from trimtab_gateway.envoy_config.watched_files import WatchedFiles
 from trimtab_gateway.profiles.catalog import Profiles, shipped_profiles
@@ -37,10 +37,6 @@ EMPTY_FILE_READS = 8
 """With a read every half second, how long a file must stay empty to revoke all keys."""
 MAX_LOGGED_PROBLEMS = 10
 """Keeps a file in which every line is invalid from flooding the log."""
-_NO_ROLES = (
-    f"every key may change the servers, because the file has no roles. Begin it with the line `{VERSION_LINE}`. "
-    "`TENANT KEY` is then an application's key, and `TENANT KEY admin` keeps all rights"
-)
 _BUFFER = "extensions.filters.http.buffer.v3.Buffer"
 _HEALTH_METHODS = {"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD"}}}
 _PREFLIGHT = (
@@ -98,16 +94,14 @@ class ApiKeys(WatchedFiles):
             raise ValueError("its last line may be truncated")
         file = parse_keys(text, previous)
         if not (file.keys or file.problems):
-            file.problems.append(f"it has no keys; expected `{VERSION_LINE}`, and then lines of the form `TENANT KEY`")
+            file.problems.append("it has no keys; expected lines of the form `TENANT KEY`")
         if file.problems and previous is None:
             raise ValueError(file.problems[0])
         self._file = file
-        where = f"{self.flag} {self.paths[0]}"
         if file.problems:
+            where = f"{self.flag} {self.paths[0]}"
             problems = "; ".join(file.problems[:MAX_LOGGED_PROBLEMS])
             log.warning("%s: %s. Only the keys on valid lines work: %d", where, problems, len(file.keys))
-        if file.keys and not file.has_roles:
-            log.warning("%s: %s", where, _NO_ROLES)
 
     def reads_to_settle(self, contents: list[bytes] | str) -> int:
         """Wait longer for an empty file, because a shell empties it before the program that writes it has started."""
@@ -116,8 +110,7 @@ class ApiKeys(WatchedFiles):
     def publish(self, config: EnvoyConfig) -> object:
         """Write the filter that checks the keys. Replacing it affects only new requests."""
         keys = self._file.keys if self._file else {}
-        has_roles = self._file is not None and self._file.has_roles
-        clients = {secret: _describe_client(key) if has_roles else key.tenant for secret, key in keys.items()}
+        clients = {secret: _describe_client(key) for secret, key in keys.items()}
         try:
             return self._publish_clients(config, clients)
         except OSError:
@@ -151,8 +144,6 @@ class ApiKeys(WatchedFiles):
 
     def _routes_to_guard(self) -> tuple[Route, ...]:
         """Return the routes by which Envoy applies the roles without the picker. Unknown servers may be LLMs."""
-        if self._file is None or not self._file.has_roles:
-            return ()
         if (routes := self._guarded_routes()) is not None:
             return routes
         llm_routes = self._profiles.routes_for(frozenset({self._profiles.openai})).routes

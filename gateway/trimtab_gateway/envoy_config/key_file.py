@@ -1,7 +1,6 @@
 """Parses the file of API keys. No message quotes the file, because any part of it may be a key. This module is pure."""
 
 import re
-from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -9,7 +8,7 @@ from trimtab_common.decoding import decode_text
 from trimtab_gateway.request.headers import MAX_TENANT_CHARACTERS
 
 UNGUESSABLE_CHARACTERS = 20
-"""A key of this length is hard to guess even if it was cut short, and is no word from a heading."""
+"""A key of this length is hard to guess, and is no word from a heading."""
 LONG_RUN_SCORE = 5
 KEY_PREFIX_SCORE = 3
 """These two signs of a generated key count as this many changes between digits and letters. Higher scores catch more
@@ -52,13 +51,11 @@ class KeyFile:
     """What is valid in a file.
 
     Attributes:
-        has_roles: whether it has the version line. Without that, every key is an administrator's.
         problems: what is wrong with each other line.
     """
 
     text: str = ""
     keys: dict[str, Key] = field(default_factory=dict)
-    has_roles: bool = False
     problems: list[str] = field(default_factory=list)
 
 
@@ -77,25 +74,29 @@ def is_cut_off(text: str, previous: KeyFile) -> bool:
 
 
 def parse_keys(text: str, previous: KeyFile | None = None) -> KeyFile:
-    """Return the keys of the valid lines. Roles stay in force once a file has had them, whatever happens to it."""
+    """Return the keys of the valid lines. The version line is optional.
+
+    A line that ends without a newline or a comment may have lost the end of its key, or its limit on models.
+    It is valid only if it repeats what is already in force.
+    """
     previous = previous or KeyFile()
     lines = [
         (line, " ".join(_COMMENT.sub("", line).split()).strip(_PADDING)) for line in text.splitlines(keepends=True)
     ]
     versions = {int(match["number"]) for _, entry in lines if (match := _VERSION.fullmatch(entry))}
-    file = KeyFile(text, has_roles=bool(versions) or previous.has_roles)
-    if versions - {2} or (previous.has_roles and not versions):
-        file.problems.append(f"expected the line `{VERSION_LINE}`")
+    file = KeyFile(text)
+    if versions - {2}:
+        file.problems.append(f"expected the line `{VERSION_LINE}`, or no version")
     ambiguous = set()
     for number, (line, entry) in enumerate(lines, start=1):
         if not entry or _HEADING.fullmatch(entry) or _VERSION.fullmatch(entry):
             continue
         try:
-            secret, key = _parse_entry(entry, has_roles=file.has_roles)
+            secret, key = _parse_entry(entry)
         except ValueError as error:
             file.problems.append(f"line {number}: {error}")
             continue
-        if line.splitlines() == [line] and _may_be_truncated(line, secret, key, previous, file.keys):
+        if _may_be_truncated(line) and previous.keys.get(secret) != key:
             file.problems.append(f"line {number}: it may be truncated; if it is complete, end it with a newline")
         elif file.keys.setdefault(secret, key) != key:
             file.problems.append(f"line {number}: another line has the same key")
@@ -104,7 +105,7 @@ def parse_keys(text: str, previous: KeyFile | None = None) -> KeyFile:
     return file
 
 
-def _parse_entry(entry: str, *, has_roles: bool) -> tuple[str, Key]:
+def _parse_entry(entry: str) -> tuple[str, Key]:
     """Return the key of a line without comments or padding, and its description."""
     match = _ENTRY.fullmatch(entry)
     if match is None or len(match["tenant"]) > MAX_TENANT_CHARACTERS:
@@ -114,11 +115,7 @@ def _parse_entry(entry: str, *, has_roles: bool) -> tuple[str, Key]:
         raise ValueError("expected the tenant first, and then its key")
     if len(secret) < UNGUESSABLE_CHARACTERS and (secret.isalpha() or not any(map(str.isalpha, secret))):
         raise ValueError("expected `TENANT KEY`, and a word or number is too weak; try `openssl rand -hex 24`")
-    if has_roles:
-        return secret, _parse_grants(tenant, match["grants"] or "")
-    if match["grants"]:
-        raise ValueError(f"expected `TENANT KEY`; for grants after the key, begin the file with `{VERSION_LINE}`")
-    return secret, Key(tenant, frozenset({ADMIN}))
+    return secret, _parse_grants(tenant, match["grants"] or "")
 
 
 def _parse_grants(tenant: str, text: str) -> Key:
@@ -152,12 +149,6 @@ def _randomness(text: str) -> int:
     return changes + LONG_RUN_SCORE * has_long_run + KEY_PREFIX_SCORE * has_key_prefix
 
 
-def _may_be_truncated(line: str, secret: str, key: Key, previous: KeyFile, earlier: Collection[str]) -> bool:
-    """Return whether a last line without a newline has lost its limit on models, or the end of its key."""
-    if before := previous.keys.get(secret):
-        return bool(before.models) and not key.models
-    others = {*previous.keys, *earlier}
-    if not line.endswith(secret) or secret in others:
-        return False
-    is_weakest = len(secret) < min([UNGUESSABLE_CHARACTERS, *map(len, others)])
-    return is_weakest or any(other.startswith(secret) for other in others)
+def _may_be_truncated(line: str) -> bool:
+    """Return whether neither a line break nor a comment marks the end of a line's entry."""
+    return line.splitlines() == [line] and not _COMMENT.search(line)

@@ -58,7 +58,7 @@ class Edge:
     def new_version(self, name):
         (self.folder / name).mkdir()
         self.authority.issue(f"{name}/tls", name, hosts=("127.0.0.1",))
-        (self.folder / name / "keys").write_text(f"red {RED}\nblue sk-secret-{name}\n")
+        (self.folder / name / "keys").write_text(f"red {RED} admin\nblue sk-secret-{name}\n")
         return self.folder / name
 
     def chat(self, key=RED, stream=False):

@@ -68,7 +68,7 @@ def fleet(tmp_path_factory):
         made.collector_tokens = set()
         made.log = made.folder / "access.jsonl"
         made.llm = made.server("one", ["m"], Scripted)
-        (made.folder / "keys").write_text("red sk-private-0123456789\nblue sk-blue-0123456789\n")
+        (made.folder / "keys").write_text("red sk-private-0123456789 metrics high-priority\nblue sk-blue-0123456789\n")
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", made.llm.url)
             patch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "X-Token=a%20100%25")

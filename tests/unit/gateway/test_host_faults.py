@@ -30,7 +30,7 @@ def test_a_full_disk_delays_new_keys_but_no_revocation(tmp_path, monkeypatch):
 
     def published():
         (resource,) = json.loads((tmp_path / "api_keys.json").read_text())["resources"]
-        return {each["client"] for each in resource["typed_config"]["credentials"]}
+        return {each["client"].removesuffix(" application") for each in resource["typed_config"]["credentials"]}
 
     file = tmp_path / "keys"
     write_keys("abcd")

@@ -16,7 +16,7 @@ class Caller:
 
     Attributes:
         tenant: the owner of what it creates; "" without API keys.
-        is_operator: whether it may pause queues, and covers what has no owner.
+        is_operator: whether it may pause queues.
         is_admin: whether it covers all tenants.
     """
 
@@ -29,7 +29,7 @@ class Caller:
         """The owners that it covers, or None for all."""
         if self.is_admin:
             return None
-        return frozenset((self.tenant, "") if self.is_operator else (self.tenant,))
+        return frozenset({self.tenant})
 
     def covers(self, owner: str) -> bool:
         """Return whether it may see and change what belongs to this owner."""
@@ -39,14 +39,13 @@ class Caller:
 def caller_of(request: web.Request, options: JobOptions) -> Caller:
     """Return the caller, as Envoy has authenticated it.
 
-    A key file without roles keeps its tenants apart. So does a gateway without keys on a shared Redis, where other
-    gateways may have some.
+    Without keys, an operator covers no tenant in a shared Redis, because other gateways there may have keys.
     """
     if not options.has_api_keys:
         is_operator = options.operators.includes(request.headers, request.remote or "")
         return Caller("", is_operator, is_admin=is_operator and bool(options.state_dir))
-    is_operator = ACCESS_HEADER not in request.headers
-    return Caller(request.headers[TENANT_HEADER], is_operator, is_operator and ADMIN_HEADER in request.headers)
+    is_admin = ADMIN_HEADER in request.headers and ACCESS_HEADER not in request.headers
+    return Caller(request.headers[TENANT_HEADER], is_operator=is_admin, is_admin=is_admin)
 
 
 def authorize_listing(request: web.Request, options: JobOptions) -> Caller:

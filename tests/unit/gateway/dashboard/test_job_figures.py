@@ -3,7 +3,7 @@
 from dataclasses import asdict
 
 import pytest
-from support.job_desk import ADMIN, BLUE, WITHOUT_ROLES
+from support.job_desk import ADMIN, BLUE
 
 from trimtab.queue import Counters, Inspection, Status
 from trimtab_common.jobs.summary import STATUS_BYTES, summarize
@@ -74,8 +74,8 @@ def test_the_chart_covers_a_weekend_and_has_gaps_where_redis_was_down(clock):
 
 @pytest.mark.parametrize(
     ("headers", "tenants"),
-    [({}, ["red", "blue", None]), (ADMIN, ["red", "blue", None]), (WITHOUT_ROLES, ["blue", None]), (BLUE, ["blue"])],
-    ids=["no keys", "admin", "file without roles", "metrics"],
+    [({}, ["red", "blue", None]), (ADMIN, ["red", "blue", None]), (BLUE, ["blue"])],
+    ids=["no keys", "admin", "metrics"],
 )
 def test_the_dashboard_shows_only_the_failures_and_batches_that_the_key_covers(headers, tenants):
     rows = [{"tenant": tenant} for tenant in ("red", "blue", None)]

@@ -7,7 +7,7 @@ from dataclasses import replace
 from hashlib import sha256
 
 import pytest
-from support.job_desk import ADMIN, BLUE, RED, WITHOUT_ROLES, open_desk
+from support.job_desk import ADMIN, BLUE, RED, open_desk
 
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab.queue import Request
@@ -70,7 +70,7 @@ FAST_CASES = [
     *(f"{caller}-{call}" for caller in ("owner", "other tenant") for call in CALLS),
     *(
         f"{caller}-{call}"
-        for caller in ("admin", "file without roles", "claims to be admin", "no keys on a shared Redis")
+        for caller in ("admin", "claims to be admin", "no keys on a shared Redis")
         for call in CALLS_FOR_ANOTHER_TENANT
     ),
 ]
@@ -80,8 +80,8 @@ FAST_CASES = [
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize(
     ("caller", "is_allowed"),
-    [(RED, True), (ADMIN, True), (BLUE, False), (WITHOUT_ROLES, False), (ADMIN | BLUE, False), ({}, False)],
-    ids=["owner", "admin", "other tenant", "file without roles", "claims to be admin", "no keys on a shared Redis"],
+    [(RED, True), (ADMIN, True), (BLUE, False), (ADMIN | BLUE, False), ({}, False)],
+    ids=["owner", "admin", "other tenant", "claims to be admin", "no keys on a shared Redis"],
 )
 def test_only_the_owner_and_an_admin_see_or_change_a_job(play, virtual_redis, caller, is_allowed, call):
     async def scene(desk):
@@ -108,7 +108,7 @@ def test_removing_the_keys_of_a_private_redis_hides_no_job(play, tmp_path):
     assert set(states) == set(ids.values())
 
 
-@pytest.mark.parametrize(("caller", "status"), [(ADMIN, 200), (WITHOUT_ROLES, 200), (RED, 404)], ids=str)
+@pytest.mark.parametrize(("caller", "status"), [(ADMIN, 200), (RED, 404)], ids=str)
 def test_jobs_from_before_the_keys_belong_to_the_operators(play, caller, status):
     job = play(lambda desk: desk.submit({}), has_api_keys=False)
     assert play(lambda desk: desk.call(f"GET /{job}", caller))[0] == status
