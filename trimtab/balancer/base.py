@@ -76,7 +76,7 @@ class BalancerBase(PickledByArguments):
             raise ValueError(f"policy is {policy!r}; it must be 'namespace/name', as in the policy's metadata")
         self.policy = policy
         secret = prefix_key.encode() if isinstance(prefix_key, str) else prefix_key
-        self._selector = Selector(choices=choices, prefix_key=secret)
+        self._selector = self._new_selector(choices, secret)
         self._ranking_cache = RankingCache(self._selector, policy, fallback, last_good_seconds)
         self._session = self._new_session(Keys(policy), share=share_inflight)
         self._pid = os.getpid()
@@ -242,6 +242,10 @@ class BalancerBase(PickledByArguments):
         self._ranking_cache.after_fork()
         old = self._session
         self._session = self._new_session(old.keys, share=old.share)
+
+    def _new_selector(self, choices: int, prefix_key: bytes) -> Selector:
+        """Create the selector, whose clock the ranking cache and the session also read."""
+        return Selector(choices=choices, prefix_key=prefix_key)
 
     def _new_session(self, keys: Keys, *, share: bool) -> Session:
         """Create the Redis session, with only a weak reference back to this balancer."""

@@ -36,7 +36,7 @@ from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id
 from trimtab.balancer.ranking_cache import State
 from trimtab.balancer.ranks import Rank
 from trimtab.balancer.retries import REFUSAL_STATUSES, RetryBudget
-from trimtab.balancer.selector import DEFAULT_CHOICES, REFRESH_SECONDS
+from trimtab.balancer.selector import DEFAULT_CHOICES, REFRESH_SECONDS, Selector
 from trimtab.balancer.ticket import Ticket
 
 __all__ = [
@@ -81,14 +81,19 @@ class SharedState(AsyncBalancer):
         expects_ranking: bool = True,
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
+        self._clock = clock
         super().__init__(policy, redis, prefix_key=prefix_key)
         self.expects_ranking = expects_ranking
         self._session.outage_log = OutageLog(log, logging.DEBUG)  # the gateway logs `status().fault` itself
-        self._selector.clock = clock.monotonic
-        self._selector.unix_time = clock.time
         self.cached_bytes = self._selector.prefixes.cached_bytes
         self.credit_copies = self._selector.prefixes.popular.credit_copies
         self.index_of = self._selector.prefixes.index_of
+
+    def _new_selector(self, choices: int, prefix_key: bytes) -> Selector:
+        """Create the selector on the given clock. Setting that later would leave the session with system timestamps."""
+        selector = Selector(choices=choices, clock=self._clock.monotonic, prefix_key=prefix_key)
+        selector.unix_time = self._clock.time
+        return selector
 
     # The ranking
 
