@@ -1,6 +1,7 @@
 """Parses the file of API keys. No message quotes the file, because any part of it may be a key. This module is pure."""
 
 import re
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -8,7 +9,7 @@ from trimtab_common.decoding import decode_text
 from trimtab_gateway.request.headers import MAX_TENANT_CHARACTERS
 
 UNGUESSABLE_CHARACTERS = 20
-"""A key of this length is hard to guess, and is no word from a heading."""
+"""A key of this length is hard to guess even if it was cut short, and is no word from a heading."""
 LONG_RUN_SCORE = 5
 KEY_PREFIX_SCORE = 3
 """These two signs of a generated key count as this many changes between digits and letters. Higher scores catch more
@@ -76,10 +77,9 @@ def is_cut_off(text: str, previous: KeyFile) -> bool:
 def parse_keys(text: str, previous: KeyFile | None = None) -> KeyFile:
     """Return the keys of the valid lines. The version line is optional.
 
-    A line that ends without a newline or a comment may have lost the end of its key, or its limit on models.
-    It is valid only if it repeats what is already in force.
+    Args:
+        previous: what is in force, if the file is read again because it has changed.
     """
-    previous = previous or KeyFile()
     lines = [
         (line, " ".join(_COMMENT.sub("", line).split()).strip(_PADDING)) for line in text.splitlines(keepends=True)
     ]
@@ -96,7 +96,7 @@ def parse_keys(text: str, previous: KeyFile | None = None) -> KeyFile:
         except ValueError as error:
             file.problems.append(f"line {number}: {error}")
             continue
-        if _may_be_truncated(line) and previous.keys.get(secret) != key:
+        if _may_be_truncated(line, secret, key, previous, file.keys):
             file.problems.append(f"line {number}: it may be truncated; if it is complete, end it with a newline")
         elif file.keys.setdefault(secret, key) != key:
             file.problems.append(f"line {number}: another line has the same key")
@@ -149,6 +149,17 @@ def _randomness(text: str) -> int:
     return changes + LONG_RUN_SCORE * has_long_run + KEY_PREFIX_SCORE * has_key_prefix
 
 
-def _may_be_truncated(line: str) -> bool:
-    """Return whether neither a line break nor a comment marks the end of a line's entry."""
-    return line.splitlines() == [line] and not _COMMENT.search(line)
+def _may_be_truncated(line: str, secret: str, key: Key, previous: KeyFile | None, earlier: Collection[str]) -> bool:
+    """Return whether a last line without a newline or a comment may have lost its grants, or the end of its key.
+
+    A file that has just changed may still be written, so such a line only repeats what is in force. Many editors
+    omit the last newline, so at the start it counts, unless its key looks cut short.
+    """
+    if line.splitlines() != [line] or _COMMENT.search(line):
+        return False
+    if previous is not None:
+        return previous.keys.get(secret) != key
+    if not line.endswith(secret) or secret in earlier:
+        return False
+    is_weakest = len(secret) < min([UNGUESSABLE_CHARACTERS, *map(len, earlier)])
+    return is_weakest or any(other.startswith(secret) for other in earlier)

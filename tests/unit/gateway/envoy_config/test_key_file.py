@@ -14,7 +14,7 @@ from trimtab_gateway.envoy_config.key_file import Key, decode, parse_keys
 TEXT = "red sk-red\nblue sk-blue==\n"
 TENANTS = {"sk-red": "red", "sk-blue==": "blue"}
 FORMS = {
-    "notepad": TEXT.replace("\n", "\r\n").encode("utf-8-sig"),
+    "notepad": TEXT.strip().replace("\n", "\r\n").encode("utf-8-sig"),
     "powershell": TEXT.encode("utf-16"),
     "spreadsheet": b'Tenant;API key;\n"red";"sk-red";\n;;\nblue,sk-blue==\n',
     "comments": b"# caf\xe9\n\n  red\tsk-red # ours\n#green sk-green\nblue\xc2\xa0 sk-blue== \n",
@@ -65,8 +65,6 @@ def test_a_key_has_only_the_grants_on_its_line(version, grants, expected):
         ("Production gateway\nred sk-x1\n", "too weak"),
         ("red sk-x1\nblue sk-x1\n", "same key"),
         ("red sk-x1", "truncated"),
-        (f"red {SECRET}x1", "end it with a newline"),
-        ("red sk-x1 models=m", "end it with a newline"),
         ("version: 3\nred sk-x1\n", "expected the line `version: 2`"),
         ("version: 2\nred sk-x2 sk-x1\n", "line 2: expected only admin"),
         ("version: 2\nred sk-x1 models=\n", "line 2: expected only admin"),
