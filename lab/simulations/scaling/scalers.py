@@ -26,7 +26,6 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_common.scaler_kinds import HPA, SCALED_OBJECT
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.hpa_documents.triggers import REQUESTS
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, PodMetric, Read, Utilization
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
@@ -228,7 +227,7 @@ class TrimtabOverKeda(Trimtab):
         self, profile: ServerProfile, scrape_seconds: float, target: int, edit_spec: SpecEdit | None = None
     ) -> None:
         super().__init__(profile, scrape_seconds, edit_spec)
-        self._hpa = replace(self._hpa, targets=(ResourceTarget(REQUESTS, target),))
+        self._hpa = replace(self._hpa, targets=(ResourceTarget("requests", target),))
 
     @staticmethod
     def customize_policy(scaling: dict[str, Any]) -> None:

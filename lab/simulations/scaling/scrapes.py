@@ -12,6 +12,8 @@ PAGE_SIGMA = 0.25
 """Standard deviation of the logarithm of a metrics page's own time."""
 RETRANSMISSION_SECONDS = (0.2, 1.0, 3.0)
 """What TCP takes to repeat a lost segment, a lost SYN, and two lost SYNs."""
+THREADS = 40
+"""The size of the pool in which Starlette runs `def` handlers."""
 
 
 class ScrapeAttempt(NamedTuple):
@@ -41,6 +43,7 @@ class ScrapeModel:
     Args:
         page_seconds: the median time of the metrics page on an idle server.
         shares_queue: whether it waits for a worker, as a request does.
+        shares_threads: whether it waits for one of the `THREADS`, as the FastAPI instrumentator's own page does.
         shares_cpu: whether the page is computed on the cores that the running requests share.
         outages: the (start, end) of each period in which Prometheus itself is down.
         store_lag_seconds: how long a sample takes to reach the store, as with remote write.
@@ -49,6 +52,7 @@ class ScrapeModel:
 
     page_seconds: float = 0.01
     shares_queue: bool = False
+    shares_threads: bool = False
     shares_cpu: bool = False
     faults: tuple[Fault, ...] = ()
     outages: tuple[tuple[float, float], ...] = ()
@@ -76,7 +80,20 @@ class ScrapeModel:
             seconds *= max((server.batch_size + 1) / server.profile.cpu_cores, 1.0)
         if self.shares_queue:
             seconds += server.predict_wait_seconds()
+        if self.shares_threads:
+            seconds += _wait_for_thread(server)
         loss = max((fault.loss for fault in self.faults if fault.start <= at < fault.end), default=0.0)
         if rng.random() < loss:
             seconds += TIMEOUT_SECONDS if loss == 1.0 else rng.choice(RETRANSMISSION_SECONDS)
         return ScrapeAttempt(at, min(seconds, TIMEOUT_SECONDS))
+
+
+def _wait_for_thread(server: Server) -> float:
+    """Return how long it takes until enough requests have finished to free a thread."""
+    ahead = server.in_flight - THREADS + 1
+    if ahead <= 0:
+        return 0.0
+    profile = server.profile
+    running = min(profile.max_batch_size, THREADS)
+    request_seconds = profile.step_seconds[running] * profile.output_tokens / server.speed
+    return ahead * request_seconds / running

@@ -90,7 +90,11 @@ def _build_scene(crossed: CrossedScene) -> Scene:
         min_replicas=crossed.replicas,
         max_replicas=MAX_REPLICAS,
         scrapes=TroubledScrapes(
-            shares_queue=crossed.is_blocking, faults=faults, store_lag_seconds=crossed.lag_seconds, crossed=crossed
+            shares_queue=crossed.is_blocking,
+            shares_threads=crossed.is_page_pooled,
+            faults=faults,
+            store_lag_seconds=crossed.lag_seconds,
+            crossed=crossed,
         ),
     )
 

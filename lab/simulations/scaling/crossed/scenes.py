@@ -83,6 +83,7 @@ class CrossedScene:
         replicas: the first fleet, which is also the minimum.
         slots: the requests that a server runs at once.
         cost_factor: how many times as long a request takes during `Trouble.COSTLIER`.
+        is_page_pooled: whether `/metrics` waits for one of the server's threads.
     """
 
     seed: int
@@ -101,6 +102,7 @@ class CrossedScene:
     trouble_seconds: float
     cost_factor: float = 1.0
     partial_answers: PartialAnswers | None = None
+    is_page_pooled: bool = False
 
     @property
     def labels(self) -> tuple[str, ...]:
@@ -196,11 +198,16 @@ def _with_partial_answers(scene: CrossedScene, rng: Random) -> CrossedScene:
     return replace(scene, partial_answers=PartialAnswers(start, end, lacks_pods=rng.random() < 0.5))
 
 
+def _with_pooled_page(scene: CrossedScene, _rng: Random) -> CrossedScene:
+    return replace(scene, is_blocking=False, wait=Wait.SOCKET, is_page_pooled=True)
+
+
 ADDED_KINDS: dict[str, Callable[[CrossedScene, Random], CrossedScene]] = {
     "durations": _with_random_duration,
     "slots": _with_gateway_slots,
     "costlier": _with_costlier_requests,
     "partial": _with_partial_answers,
+    "pooled-page": _with_pooled_page,
 }
 """Each kind changes one thing in a seed's scene."""
 

@@ -1,0 +1,1 @@
+"""Steps of the load on servers that count only finished requests."""
