@@ -13,6 +13,7 @@ class SilenceState:
         answered_at: when one of the added replicas first answered a scrape.
         unanswered_steps: how many steps in a row have followed another without such an answer.
         replicas_before: the fleet's size before the first step.
+        earlier_pods: the pods that existed before this step. All others count as added.
     """
 
     at: float
@@ -21,6 +22,7 @@ class SilenceState:
     answered_at: float | None = None
     unanswered_steps: int = 0
     replicas_before: int = 0
+    earlier_pods: tuple[str, ...] = ()
 
 
 class WorkerPlace(StrEnum):

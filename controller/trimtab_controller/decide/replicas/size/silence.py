@@ -29,14 +29,17 @@ def track_silence(tick: Tick, state: SilenceState | None) -> SilenceState | None
     is_counted_calm = queue is not None and queue.has_counters and queue.depth <= queue.in_flight
     if not silent or 2 * len(silent) < len(view.serving) or is_counted_calm:
         return None
+    pods = tuple(map(_pod_id, (*view.serving, *silent)))
     if state is None:
         fleet_size = sum(not member.ending for member in view.fleet)
         state = SilenceState(view.now, fleet_size, replicas_before=fleet_size)
+    if not state.earlier_pods:
+        state = replace(state, earlier_pods=pods)
     if state.is_first:
         # Servers are scraped at different times, so they fall silent in different ticks.
         step = max(int(FIRST_STEP_SHARE * min(len(silent), state.replicas_before)), 1)
         state = replace(state, replicas=max(state.replicas, state.replicas_before + step))
-    added = [member for member in view.serving if member.seen and (member.seen.created_at or 0.0) >= state.at]
+    added = [member for member in view.serving if _pod_id(member) not in state.earlier_pods]
     if state.answered_at is None and any(map(has_answered, added)):
         state = replace(state, answered_at=view.now)
     # After a network fault, the older servers answer within one scrape interval too.
@@ -44,12 +47,16 @@ def track_silence(tick: Tick, state: SilenceState | None) -> SilenceState | None
     has_waited = state.answered_at is not None and view.now - state.answered_at > scrape_seconds
     is_confirmed = has_waited and not any(has_answered(member) for member in silent if member not in added)
     wait_seconds = min(UNANSWERED_WAITS_SECONDS[state.unanswered_steps :], default=inf)
-    is_overdue = bool(added) and view.now - state.at > wait_seconds
+    is_overdue = (bool(added) or len(view.serving) >= state.replicas) and view.now - state.at > wait_seconds
     if not (is_confirmed or is_overdue):
         return state
     replicas = max(len(view.serving) + len(silent), state.replicas)
     return SilenceState(
-        view.now, replicas, is_first=False, unanswered_steps=0 if is_confirmed else state.unanswered_steps + 1
+        view.now,
+        replicas,
+        is_first=False,
+        unanswered_steps=0 if is_confirmed else state.unanswered_steps + 1,
+        earlier_pods=pods,
     )
 
 
@@ -73,3 +80,8 @@ def capacity_during_silence(tick: Tick, state: SilenceState | None) -> float | N
 def _silent_servers(view: ServiceView) -> list[Member]:
     """Return the silent servers. Probes wait in the same socket, so one that has ever reported may be unready."""
     return [m for m in view.fleet if is_silent(m) and not m.ending and (m.routable or bool(m.memory.known))]
+
+
+def _pod_id(member: Member) -> str:
+    """Return what tells a pod from its predecessor, which in a StatefulSet has the same name."""
+    return member.memory.uid or member.name
