@@ -397,6 +397,23 @@ class SlotCalculation(DemandCalculation):
         return f"{work} x {each} x {margin:.2f} margin / {slots} = {self.replicas} {noun}"
 
 
+@dataclass(frozen=True, slots=True)
+class SurgeCalculation(DemandCalculation):
+    """The same for a surge. The capacity is what a full replica finishes, and the margin drains the backlog.
+
+    Args:
+        latency_slope: the seconds by which the latency of the full replicas grows in a second.
+    """
+
+    latency_slope: float
+
+    def __str__(self) -> str:
+        """State the calculation in one line."""
+        trend = "grows" if self.latency_slope >= 0.0 else "falls"
+        slope = f"the latency of the full replicas {trend} by {abs(self.latency_slope):.2f} s each second"
+        return f"{slope}, which shows {DemandCalculation.__str__(self)}"
+
+
 def format_rounded(value: float) -> str:
     """Format a number with three significant digits and no exponent."""
     return f"{float(f'{value:.3g}'):,.10g}"

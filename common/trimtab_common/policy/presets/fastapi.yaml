@@ -65,3 +65,7 @@ queries:
     or sum by ($by) (rate(http_request_duration_seconds_sum{$selector,handler!~"$probes|none"}[$window]))
   arrived: |-
     sum by ($by) (http_request_duration_seconds_count{$selector,handler!~"$probes|none"})
+  finished: |-
+    sum by ($by) (http_request_duration_seconds_count{$selector,handler!~"$probes|none"})
+  latencySum: |-
+    sum by ($by) (http_request_duration_seconds_sum{$selector,handler!~"$probes|none"})

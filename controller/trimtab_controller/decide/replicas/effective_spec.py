@@ -18,8 +18,8 @@ from trimtab_controller.model.snapshot import HpaView
 
 ADMISSION_STEPS = Steps.model_validate({"replicas": 4, "percent": 50, "every": "15s"})
 """The default with admission control. It caps the autoscaler's own metric, so the bounds must rise quickly."""
-GATEWAY_STEPS = Steps.model_validate({"replicas": 10, "percent": 100, "every": "5s", "lowerEvery": "1m"})
-"""The default where the gateways count the load. Their counts do not lag, so small steps would only delay replicas."""
+FAST_STEPS = Steps.model_validate({"replicas": 10, "percent": 100, "every": "5s", "lowerEvery": "1m"})
+"""The default where the gateways count the load, or a surge shows its size. Small steps would only delay replicas."""
 
 
 def effective_scaling(
@@ -45,6 +45,16 @@ def effective_scaling(
     return rules.model_copy(update=default_targets(stated, spec, hpa, requests, is_sized_by_load=is_sized_by_load))
 
 
+def with_fast_steps(view: ServiceView, rules: Scaling) -> Scaling:
+    """Return the rules with `FAST_STEPS`, unless the policy states its own steps."""
+    stated = view.policy.spec.scaling
+    return (
+        rules
+        if stated is None or "steps" in stated.model_fields_set
+        else rules.model_copy(update={"steps": FAST_STEPS})
+    )
+
+
 def resolve_scaling(stated: Scaling, hpa: HpaView | None, spec: Spec) -> Scaling:
     """Return the scaling rules for a backtest, which knows neither the pods nor the gateways.
 
@@ -62,7 +72,7 @@ def _with_default_pace(view: ServiceView, stated: Scaling, *, is_counted_by_gate
     spec = view.policy.spec
     rules = _with_bounds_and_demand(stated, view.hpa, spec)
     if is_counted_by_gateways and why_minimum_is_not_managed(view) is None:
-        defaults = {"demand": Demand(), "steps": GATEWAY_STEPS}
+        defaults = {"demand": Demand(), "steps": FAST_STEPS}
         unnamed = {field: rule for field, rule in defaults.items() if field not in stated.model_fields_set}
         if rules.demand is not None or "demand" in unnamed:
             return rules.model_copy(update=unnamed)

@@ -23,6 +23,7 @@ from trimtab_controller.decide.replicas.size.overload import overload_floor, tri
 from trimtab_controller.decide.replicas.size.schedule import schedule_floor
 from trimtab_controller.decide.replicas.size.silence import silence_floor
 from trimtab_controller.decide.replicas.size.slowdown import slowdown_ceiling
+from trimtab_controller.decide.replicas.size.surge import describe_surge, has_recent_surge, surge_floor
 from trimtab_controller.decide.replicas.size.unused_replicas import limit_to_running, why_new_replicas_are_unused
 from trimtab_controller.decide.replicas.size.workers import are_workers_in_pods, running_workers_floor, workers_floor
 from trimtab_controller.decide.view import ServiceView
@@ -45,6 +46,7 @@ class ByCapacity:
         ceiling = slowdown_ceiling(tick, state.slowdown)
         demand = estimate_demand(view, tick.load, state, tick.warm_up_seconds, unused, ceiling=ceiling)
         demand = _note_low_priority(view, demand)
+        demand = replace(demand, calculation=describe_surge(state.surge) or demand.calculation)
         if slots is None:
             return demand, state
         if slots.slots is not None and slots.reading.totals.arrivals:  # open work may be hidden
@@ -57,7 +59,9 @@ class ByCapacity:
         follows_demand = rules.demand is not None
         unused = why_new_replicas_are_unused(view, state.missed_requests)
         # These floors stand in for a demand that the servers' metrics cannot show, so pressure adds no steps to them.
-        stand_in = highest_floor((overload_floor(view), silence_floor(tick, state.silence)))
+        stand_in = highest_floor((overload_floor(view), silence_floor(tick, state.silence), surge_floor(state.surge)))
+        is_urgent = has_recent_surge(view, state.surge)
+        has_stand_in = stand_in is not None or is_urgent
         floors = _compute_floors(tick, state, demand, pressure, stand_in=stand_in, unused=unused)
         # With data missing, the trial's floor may be too low, so a fleet that also looks saturated gets its steps.
         looks_saturated = pressure.now is not None and bool(pressure.now.more)
@@ -73,7 +77,7 @@ class ByCapacity:
             pending=pending_replicas(view, tick.warm_up_seconds, state.pods_missing_since),
             floor=floors.highest,
             stabilized_replicas=demand.state.stabilized_replicas if follows_demand else 0,
-            floor_covers_demand=(follows_demand and demand.is_complete) or trial_replaces_steps or stand_in is not None,
+            floor_covers_demand=(follows_demand and demand.is_complete) or trial_replaces_steps or has_stand_in,
             missing=demand.missing,
             stabilization_reason=_explain_stabilization(demand, not_calm) if follows_demand else None,
             calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,
@@ -81,8 +85,8 @@ class ByCapacity:
             scale_in_floor=floors.scale_in,
             not_calm=not_calm,
         )
-        under_pressure = signals.pressure is not None and signals.unhelpful is None and stand_in is None
-        return Assessment(demand, signals, floors, did_not_help or demand.held, under_pressure)
+        under_pressure = signals.pressure is not None and signals.unhelpful is None and not has_stand_in
+        return Assessment(demand, signals, floors, did_not_help or demand.held, under_pressure, is_urgent)
 
 
 def _compute_floors(

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from trimtab_controller.decide.replicas.effective_spec import with_fast_steps
 from trimtab_controller.decide.replicas.plan import hpa_plan, preconditions
 from trimtab_controller.decide.replicas.plan.bounds import Assessment
 from trimtab_controller.decide.replicas.plan.concurrency_target import propose_requests_target
@@ -23,6 +24,8 @@ def plan_scaling(
     plan: Plan, tick: Tick, state: ReplicasState, assessment: Assessment, on_clients: Overload | None
 ) -> tuple[Plan, ReplicasState]:
     """Add the desired replicas, the holds and the autoscaler's changes to the plan; return it and the next state."""
+    if assessment.is_urgent:
+        tick = tick._replace(rules=with_fast_steps(tick.view, tick.rules))
     view, rules = tick.view, tick.rules
     state = replace(state, desired_replicas=_desired_replicas(tick, assessment, state.desired_replicas))
     # An HPA is created only for instances that report now: after a reinstall, the user's own HPA may still be to come.
@@ -55,7 +58,7 @@ def plan_scaling(
 def _desired_replicas(tick: Tick, assessment: Assessment, previous: int | None) -> int | None:
     """Return the value of `trimtab_desired_replicas`."""
     view, load, rules = tick.view, tick.load, tick.rules
-    demand, _, floors, _, under_pressure = assessment
+    demand, floors, under_pressure = assessment.demand, assessment.floors, assessment.under_pressure
     desired = desired_replicas(
         view, load, rules, demand, floors.required, scale_in_floor=floors.scale_in, under_pressure=under_pressure
     )

@@ -65,6 +65,7 @@ class Assessment(NamedTuple):
     Args:
         held: why more replicas would not help, if they would not.
         under_pressure: whether the SLO is being missed in a way that a step up would fix.
+        is_urgent: whether the floor is known well enough for `FAST_STEPS`.
     """
 
     demand: DemandEstimate
@@ -72,6 +73,7 @@ class Assessment(NamedTuple):
     floors: Floors
     held: Reason | None
     under_pressure: bool = False
+    is_urgent: bool = False
 
 
 def propose_min_replicas(rules: Scaling, current: int, signals: ScalingSignals) -> Move:
