@@ -9,8 +9,15 @@ from lab.e2e.clients import PredictionLoad, Request, post
 from lab.e2e.cluster import Cluster, Deployment, Probes
 from lab.e2e.commands import report
 from lab.e2e.fleet import Fleet, enforce
-from lab.e2e.resizing import FIRST_REPLICAS, check_scale_down, follow_overload, judge_scale_up, shorten_cooldown
-from lab.e2e.timeline import Sample, Timeline, p95_seconds
+from lab.e2e.resizing import (
+    FIRST_REPLICAS,
+    check_scale_down,
+    follow_overload,
+    judge_base_load,
+    judge_scale_up,
+    shorten_cooldown,
+)
+from lab.e2e.timeline import Sample, Timeline
 from lab.e2e.verdict import ScalingVerdict, format_counts
 
 NAMESPACE = "blocking"
@@ -68,8 +75,7 @@ class BlockingChecks:
                 self._fleet.explain(MODEL, "scale-down")
 
     def _create_load(self, model: Deployment) -> PredictionLoad:
-        url = f"http://{self._cluster.service_ip(model.name, NAMESPACE)}:8000{PATH}"
-        return PredictionLoad(partial(post, url), BASE_RPS)
+        return PredictionLoad(partial(post, self._cluster.model_url(model, PATH)), BASE_RPS)
 
     def _install(self) -> None:
         self._fleet.generate(PATH, MODEL, TWIN)
@@ -81,7 +87,7 @@ class BlockingChecks:
 
     def _check_base_load(self, load: PredictionLoad) -> ScalingVerdict:
         samples = list(self._timeline.follow(load, STEADY_SECONDS))
-        return judge_base_load(samples, recent_requests(load, SLO_SECONDS), self._fleet.plan_warnings())
+        return judge_base_load(samples, recent_requests(load, SLO_SECONDS), self._fleet.plan_warnings(), SLO_SECONDS)
 
     def _check_doubled_load(self, load: PredictionLoad, twin_load: PredictionLoad) -> Iterator[ScalingVerdict]:
         load.rps = twin_load.rps = 2 * BASE_RPS
@@ -116,20 +122,6 @@ def _probe_warnings(warnings: Sequence[str], model: Deployment) -> list[str]:
 def _format_pods(samples: Sequence[Sample]) -> str:
     restarts = max(sample.restarts for sample in samples)
     return f"{restarts} restarts, at least {min(sample.ready for sample in samples)} ready"
-
-
-def judge_base_load(samples: Sequence[Sample], recent: Sequence[Request], warnings: Sequence[str]) -> ScalingVerdict:
-    """Require that a fleet with spare capacity keeps its size and meets the SLO, and that `plan` warns of nothing."""
-    counts = [MODEL.replicas, *(sample.replicas for sample in samples)]
-    p95 = p95_seconds(recent)
-    failure = ""
-    if len(set(counts)) > 1:
-        failure = "the fleet moved although it had spare capacity"
-    elif p95 > SLO_SECONDS:
-        failure = f"the p95 is above {SLO_SECONDS:g} s"
-    elif warnings:
-        failure = f"plan warned: {warnings[0]}"
-    return ScalingVerdict("spare capacity", f"{format_counts(counts)}, p95 {p95:.2f} s", failure)
 
 
 def judge_advised_probes(samples: Sequence[Sample], warnings: Sequence[str]) -> ScalingVerdict:

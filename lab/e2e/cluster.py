@@ -6,6 +6,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from string import Template
+from typing import Any
+
+import requests
 
 from lab.cluster.api import ApiError
 from lab.e2e.commands import run, wait_for
@@ -88,6 +91,16 @@ class Cluster:
     def prometheus_url(self) -> str:
         """Return a URL of Prometheus that works on the node and in pods."""
         return f"http://{self.service_ip('prometheus-operated', PROMETHEUS.namespace)}:9090"
+
+    def query(self, promql: str) -> list[dict[str, Any]]:
+        """Return the series of an instant query to Prometheus."""
+        response = requests.get(f"{self.prometheus_url()}/api/v1/query", params={"query": promql}, timeout=10)
+        response.raise_for_status()
+        return list(response.json()["data"]["result"])
+
+    def model_url(self, model: Deployment, path: str) -> str:
+        """Return the URL of a path of the FastAPI app, through its Service."""
+        return f"http://{self.service_ip(model.name, model.namespace)}:8000{path}"
 
     def service_ip(self, service: str, namespace: str = NAMESPACE) -> str:
         """Return the ClusterIP of a Service."""

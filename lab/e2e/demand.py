@@ -68,8 +68,7 @@ class DemandChecks:
         Raises:
             E2eError: the installation did not reach the state that the next check needs.
         """
-        service_ip = self._cluster.service_ip(MODEL.name, NAMESPACE)
-        with PredictionLoad(partial(post, f"http://{service_ip}:8000{PATH}"), LOW_RPS) as load:
+        with PredictionLoad(partial(post, self._cluster.model_url(MODEL, PATH)), LOW_RPS) as load:
             self._fleet.generate(PATH, MODEL)
             self._fleet.apply()  # unchanged, so in observe mode
             yield self._check_light_load(load)

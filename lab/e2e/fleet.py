@@ -5,7 +5,6 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-import requests
 import yaml
 
 from lab.e2e.cluster import REDIS, Cluster, Deployment
@@ -32,9 +31,8 @@ class Fleet:
 
         def has_metrics() -> bool:
             query = f'count_over_time(http_requests_total{{namespace="{self._namespace}",handler="{path}"}}[1m])'
-            params = {"query": f"{query} >= {SCRAPES_BEFORE_INIT}"}
-            response = requests.get(f"{prometheus_url}/api/v1/query", params=params, timeout=10)
-            return len(response.json()["data"]["result"]) >= sum(model.replicas for model in models)
+            scraped_pods = self._cluster.query(f"{query} >= {SCRAPES_BEFORE_INIT}")
+            return len(scraped_pods) >= sum(model.replicas for model in models)
 
         wait_for("the model's metrics", has_metrics, METRICS_TIMEOUT_SECONDS, interval_seconds=1)
         urls = f"--prometheus-url={prometheus_url} --redis-url=redis://{REDIS.name}.{REDIS.namespace}:6379/0"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from lab.e2e.paths import ROOT
 
-SUITES = ("gateway", "scaling", "demand", "blocking", "workers", "bare")
+SUITES = ("gateway", "scaling", "demand", "blocking", "workers", "threaded", "bare")
 INSTALLS = ("quickstart", "helm")
 OUTAGES = ("none", "controller", "prometheus", "redis", "all")
 """Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""
@@ -41,6 +41,7 @@ class Options:
         demand: whether the demand suite runs.
         blocking: whether the blocking suite runs.
         workers: whether the workers suite runs.
+        threaded: whether the threaded suite runs.
         bare: whether the bare suite runs.
         revision: takes precedence over `tree`.
     """
@@ -50,6 +51,7 @@ class Options:
     demand: bool
     blocking: bool
     workers: bool
+    threaded: bool
     bare: bool
     tree: Path
     revision: str | None
@@ -63,7 +65,7 @@ class Options:
     @property
     def has_fastapi_model(self) -> bool:
         """Whether a suite runs the FastAPI app under an HPA."""
-        return self.scaling or self.demand or self.blocking or self.workers
+        return self.scaling or self.demand or self.blocking or self.workers or self.threaded
 
 
 def parse_options(arguments: Sequence[str]) -> Options:
@@ -96,6 +98,7 @@ def parse_options(arguments: Sequence[str]) -> Options:
         demand="demand" in suites,
         blocking="blocking" in suites,
         workers="workers" in suites,
+        threaded="threaded" in suites,
         bare="bare" in suites,
         tree=flags.source,
         revision=flags.revision,

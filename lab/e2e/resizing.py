@@ -55,6 +55,22 @@ def _has_settled(counts: Sequence[int]) -> bool:
     return counts[-1] < max(counts) and counts[-1] <= SETTLED_REPLICAS
 
 
+def judge_base_load(
+    samples: Sequence[Sample], recent: Sequence[Request], warnings: Sequence[str], slo_seconds: float
+) -> ScalingVerdict:
+    """Require that a fleet with spare capacity keeps its size and meets the SLO, and that `plan` warns of nothing."""
+    counts = [FIRST_REPLICAS, *(sample.replicas for sample in samples)]
+    p95 = p95_seconds(recent)
+    failure = ""
+    if len(set(counts)) > 1:
+        failure = "the fleet moved although it had spare capacity"
+    elif p95 > slo_seconds:
+        failure = f"the p95 is above {slo_seconds:g} s"
+    elif warnings:
+        failure = f"plan warned: {warnings[0]}"
+    return ScalingVerdict("spare capacity", f"{format_counts(counts)}, p95 {p95:.2f} s", failure)
+
+
 def judge_scale_up(samples: Sequence[Sample], rps: float, replica_rps: float) -> ScalingVerdict:
     """Require that the fleet grew enough for a load, without a cause in the HPA's CPU target."""
     counts = [FIRST_REPLICAS, *(sample.replicas for sample in samples)]

@@ -12,8 +12,8 @@ import requests
 
 from lab.cluster.api import ApiError
 from lab.cluster.processes import StartError
-from lab.e2e import bare, blocking, demand, scaling, workers
-from lab.e2e.cluster import CONTROLLER, GATEWAY, PROMETHEUS, REDIS, SERVERS, Cluster
+from lab.e2e import bare, blocking, demand, scaling, threaded, workers
+from lab.e2e.cluster import CONTROLLER, GATEWAY, PROMETHEUS, REDIS, SERVERS, Cluster, Deployment
 from lab.e2e.commands import E2eError, poll, report, run
 from lab.e2e.events import EVENTS
 from lab.e2e.install import INSTALLERS
@@ -125,23 +125,29 @@ def run_suites(options: Options, results: Results) -> None:
 
 def _run_fastapi_suites(cluster: Cluster, options: Options, results: Results) -> None:
     """Run the selected suites that scale the FastAPI app, each after freeing the node of the one before it."""
-    namespaces = (scaling.NAMESPACE, demand.NAMESPACE, blocking.NAMESPACE, workers.NAMESPACE)
+    namespaces = (scaling.NAMESPACE, demand.NAMESPACE, blocking.NAMESPACE, workers.NAMESPACE, threaded.NAMESPACE)
     serve_resource_metrics(namespaces, cluster.prometheus_url())
+    leftovers: tuple[Deployment, ...] = ()
     if options.scaling:
         _collect(scaling.run_scaling_suite(cluster), results.scaling)
-    if options.scaling and (options.demand or options.blocking or options.workers):
-        cluster.stop(scaling.CONTROLLER, scaling.MODEL)
+        leftovers = (scaling.CONTROLLER, scaling.MODEL)
     if options.demand:
+        cluster.stop(*leftovers)
         _collect(demand.run_demand_suite(cluster), results.demand)
-    if options.demand and (options.blocking or options.workers):
-        cluster.scale(demand.GATEWAY, 0)
-        cluster.stop(demand.CONTROLLER, demand.MODEL)
+        leftovers = (demand.CONTROLLER, demand.MODEL)
+    if options.demand and (options.blocking or options.workers or options.threaded):
+        cluster.scale(demand.GATEWAY, 0)  # without waiting for its long preStop sleep
     if options.blocking:
+        cluster.stop(*leftovers)
         _collect(blocking.run_blocking_suite(cluster), results.blocking)
-    if options.blocking and options.workers:
-        cluster.stop(blocking.CONTROLLER, blocking.MODEL, blocking.TWIN)
+        leftovers = (blocking.CONTROLLER, blocking.MODEL, blocking.TWIN)
     if options.workers:
+        cluster.stop(*leftovers)
         _collect(workers.run_workers_suite(cluster), results.workers)
+        leftovers = (workers.CONTROLLER, workers.MODEL)
+    if options.threaded:
+        cluster.stop(*leftovers)
+        _collect(threaded.run_threaded_suite(cluster), results.threaded)
 
 
 def _collect(verdicts: Iterable[ScalingVerdict], results: list[ScalingVerdict]) -> None:

@@ -37,9 +37,14 @@ class Sample:
 
 
 class Timeline:
-    """Takes samples of a model, and appends a line for each to `timeline-MODEL.txt`."""
+    """Takes samples of a model, and appends a line for each to `timeline-MODEL.txt`.
+
+    Attributes:
+        peak_replicas: the most replicas in any sample so far.
+    """
 
     def __init__(self, cluster: Cluster, model: Deployment, controller: Deployment) -> None:
+        self.peak_replicas = 0
         self._cluster = cluster
         self._model = model
         self._controller = controller
@@ -61,6 +66,7 @@ class Timeline:
             ready=sum(pod.is_serving for pod in pods),
             restarts=sum(pod.restarts for pod in pods),
         )
+        self.peak_replicas = max(self.peak_replicas, sample.replicas)
         self._log(sample, load)
         return sample
 

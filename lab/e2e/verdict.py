@@ -54,12 +54,13 @@ class Results:
     demand: list[ScalingVerdict] = field(default_factory=list)
     blocking: list[ScalingVerdict] = field(default_factory=list)
     workers: list[ScalingVerdict] = field(default_factory=list)
+    threaded: list[ScalingVerdict] = field(default_factory=list)
     bare: list[ScalingVerdict] = field(default_factory=list)
     is_complete: bool = False
 
     @property
     def _scaling_suites(self) -> tuple[list[ScalingVerdict], ...]:
-        return self.scaling, self.demand, self.blocking, self.workers, self.bare
+        return self.scaling, self.demand, self.blocking, self.workers, self.threaded, self.bare
 
     @property
     def has_passed(self) -> bool:

@@ -20,7 +20,7 @@ data:
       - job_name: servers
         kubernetes_sd_configs: [{ role: endpoints, namespaces: { names: [models, serving, inference] } }]
         relabel_configs: &labels
-          - { source_labels: [__meta_kubernetes_service_name], regex: llm|model-service|gpu-model|queue-model|blocking-.*, action: keep }
+          - { source_labels: [__meta_kubernetes_service_name], regex: llm|model-service|gpu-model|queue-model|threaded-model|blocking-.*, action: keep }
           - { source_labels: [__meta_kubernetes_namespace], target_label: namespace }
           - { source_labels: [__meta_kubernetes_service_name], target_label: service }
           - { source_labels: [__meta_kubernetes_service_name], target_label: job }
@@ -29,7 +29,7 @@ data:
       - job_name: every-15s
         scrape_interval: 15s
         scrape_timeout: 5s # half the usual, so an overload hides the servers sooner
-        kubernetes_sd_configs: [{ role: endpoints, namespaces: { names: [blocking, workers] } }]
+        kubernetes_sd_configs: [{ role: endpoints, namespaces: { names: [blocking, workers, threaded] } }]
         relabel_configs: *labels
   # The pods have no cgroups, so these stand in for cAdvisor and kube-state-metrics. The limits are those of model.yaml.
   rules.yml: |
@@ -37,15 +37,15 @@ data:
       - name: containers
         rules:
           - record: container_cpu_usage_seconds_total
-            expr: sum by (namespace, pod, container) (process_cpu_seconds_total{job=~"model-service|gpu-model|queue-model|blocking-.*"})
+            expr: sum by (namespace, pod, container) (process_cpu_seconds_total{job=~"model-service|gpu-model|queue-model|threaded-model|blocking-.*"})
           - record: container_memory_working_set_bytes
-            expr: sum by (namespace, pod, container) (process_resident_memory_bytes{job=~"model-service|gpu-model|queue-model|blocking-.*"})
+            expr: sum by (namespace, pod, container) (process_resident_memory_bytes{job=~"model-service|gpu-model|queue-model|threaded-model|blocking-.*"})
           - record: kube_pod_container_resource_limits
             labels: { resource: cpu }
-            expr: 0.05 * group by (namespace, pod, container) (up{job=~"model-service|gpu-model|queue-model|blocking-.*"})
+            expr: 0.05 * group by (namespace, pod, container) (up{job=~"model-service|gpu-model|queue-model|threaded-model|blocking-.*"})
           - record: kube_pod_container_resource_limits
             labels: { resource: memory }
-            expr: 256 * 2^20 * group by (namespace, pod, container) (up{job=~"model-service|gpu-model|queue-model|blocking-.*"})
+            expr: 256 * 2^20 * group by (namespace, pod, container) (up{job=~"model-service|gpu-model|queue-model|threaded-model|blocking-.*"})
 ---
 apiVersion: apps/v1
 kind: Deployment

@@ -1,5 +1,5 @@
 # The FastAPI app under an ordinary HPA.
-# One replica serves at most 5 requests/s on /predict, 2.5 on /predict-gpu, or 2 on /predict-blocking.
+# One replica serves at most 5 requests/s on /predict, 2.5 on /predict-gpu or /predict-threaded, or 2 on /predict-blocking.
 { apiVersion: v1, kind: Namespace, metadata: { name: "$namespace" } }
 ---
 apiVersion: apps/v1

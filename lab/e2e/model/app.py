@@ -1,8 +1,9 @@
-"""Three models behind FastAPI: one is CPU-bound, one awaits a GPU, and one blocks the event loop while it waits."""
+"""Four models behind FastAPI: one is CPU-bound, and the others await a GPU, or block the loop or a thread for it."""
 
 import asyncio
 import hashlib
 import os
+import threading
 import time
 
 from fastapi import FastAPI
@@ -15,6 +16,8 @@ GPU_SECONDS_PER_REQUEST = 0.8
 """With the slots, this gives `REPLICA_RPS` in demand.py and workers.py."""
 BLOCKING_SECONDS_PER_REQUEST = 0.5
 """This gives `REPLICA_RPS` in blocking.py."""
+THREADED_SECONDS_PER_REQUEST = 0.4
+"""This gives `REPLICA_RPS` in threaded.py."""
 
 
 class CpuModel:
@@ -50,6 +53,19 @@ class GpuModel:
         return "done"
 
 
+class ThreadedModel:
+    """Sleeps behind a lock. Each open request holds one of FastAPI's 40 threads, and `/metrics` needs one too."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    def predict(self) -> str:
+        """Wait for the lock, and hold it for as long as a request takes."""
+        with self._lock:
+            time.sleep(THREADED_SECONDS_PER_REQUEST)
+        return "done"
+
+
 async def predict_blocking() -> str:
     """Block the event loop, as a synchronous call to a GPU does. Requests, scrapes and probes wait in the socket."""
     time.sleep(BLOCKING_SECONDS_PER_REQUEST)  # noqa: ASYNC251 - the behaviour under test
@@ -65,5 +81,6 @@ app = FastAPI()
 app.add_api_route("/predict", CpuModel().predict, methods=["POST"])
 app.add_api_route("/predict-gpu", GpuModel().predict, methods=["POST"])
 app.add_api_route("/predict-blocking", predict_blocking, methods=["POST"])
+app.add_api_route("/predict-threaded", ThreadedModel().predict, methods=["POST"])
 app.add_api_route("/health", health)
 Instrumentator(should_instrument_requests_inprogress=True).instrument(app).expose(app)

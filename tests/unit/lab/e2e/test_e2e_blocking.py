@@ -32,7 +32,7 @@ def test_the_model_has_the_probes_that_the_manual_advises():
     [(2, IN_TIME, [], False), (3, IN_TIME, [], True), (2, LATE, [], True), (2, IN_TIME, [TWIN_WARNING], True)],
 )
 def test_a_fleet_with_spare_capacity_must_stay_in_time_and_get_no_warning(replicas, recent, warnings, fails):
-    assert bool(blocking.judge_base_load([sample(replicas)], recent, warnings).failure) is fails
+    assert bool(resizing.judge_base_load([sample(replicas)], recent, warnings, 3.0).failure) is fails
 
 
 @pytest.mark.parametrize(("last", "fails"), [(sample(3), False), (sample(2), True), (sample(4, cpu_percent=80), True)])
