@@ -67,6 +67,14 @@ def test_the_workers_suite_runs_by_default_and_on_its_own():
     assert not any((alone.scenarios, alone.scaling, alone.demand, alone.blocking, alone.bare))
 
 
+def test_the_threaded_suite_runs_by_default_and_on_its_own():
+    alone = parse_options(["--suite", "threaded"])
+    assert parse_options([]).threaded
+    assert alone.threaded
+    assert alone.has_fastapi_model
+    assert not any((alone.scenarios, alone.scaling, alone.demand, alone.blocking, alone.workers, alone.bare))
+
+
 def test_a_gateway_flag_without_the_gateway_suite_is_rejected(capsys):
     with pytest.raises(SystemExit):
         select("--suite scaling --down redis")
