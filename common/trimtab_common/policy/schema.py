@@ -25,7 +25,7 @@ from trimtab_common.policy.quantity import Duration, Interval, Ratio, TokenCount
 from trimtab_common.policy.roles import FOREIGN_SIGNALS, Role
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.signals import Signals
-from trimtab_common.signals import LATENCY, SIGNALS_BY_OBJECTIVE, Signal
+from trimtab_common.signals import LATENCY, SIGNALS_BY_OBJECTIVE, TOTAL_SIGNALS, Signal
 
 DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
 
@@ -370,6 +370,16 @@ class Spec(Section):
     def follows_demand(self) -> bool:
         """Whether the policy asks for demand, or has it as the default, so that the signals for it are read."""
         return self.scaling is not None and (self.scaling.demand is not None or self.has_demand_by_default)
+
+    @property
+    def reads_totals(self) -> bool:
+        """Whether `finished` and `latencySum` are read. They must count the same requests as `rate` and `latency`."""
+        if not self.follows_demand or not self.measured_signals >= {Signal.RATE, *TOTAL_SIGNALS}:
+            return False
+        if self.signals.custom().keys() >= TOTAL_SIGNALS:
+            return True
+        is_overridden = not self.signals.model_fields_set.isdisjoint({Signal.RATE, Signal.LATENCY, *TOTAL_SIGNALS})
+        return not is_overridden and not self.combines_requests  # a server takes a batch for one request
 
     @property
     def has_demand_by_default(self) -> bool:

@@ -13,6 +13,7 @@ from trimtab_common.signals import (
     REJECTION_SIGNALS,
     SCRAPE_SIGNALS,
     SIGNALS_BY_OBJECTIVE,
+    TOTAL_SIGNALS,
     Signal,
 )
 
@@ -20,6 +21,7 @@ type Finding = tuple[Path, str]
 
 _IGNORES_WEIGHTS = "cache-aware routing does not use the weights; remove it, or set `routing.prefixAware: false`"
 _LLM_ROUTING = "the `routing` of an LLM"
+_TOTALS = "`scaling.demand`, a `rate`, and your own queries for both `finished` and `latencySum`"
 _SOCKET_WAIT = "`signals.scrapeWait`, and a server that has a latency, is not an LLM and has no `queue`"
 
 
@@ -54,6 +56,7 @@ def _check_signals(spec: Spec) -> Iterator[Finding]:
             needed := _missing_consumer(spec, signal, query)
             or _missing_for_rejections(spec, signal)
             or _missing_for_socket_wait(spec, signal)
+            or _missing_for_totals(spec, signal)
         ):
             yield ("signals", signal.value), f"is not used without {needed}; add that, or remove the query"
     if spec.signals.cacheUsage and not (spec.routing and spec.routing.prefill):
@@ -81,6 +84,11 @@ def _missing_consumer(spec: Spec, signal: Signal, query: str) -> str | None:
 def _missing_for_socket_wait(spec: Spec, signal: Signal) -> str | None:
     """Return what else is needed to read the wait in the servers' sockets, if the signal is a part of that."""
     return _SOCKET_WAIT if signal in SCRAPE_SIGNALS and not spec.reads_socket_wait else None
+
+
+def _missing_for_totals(spec: Spec, signal: Signal) -> str | None:
+    """Return what else is needed to read the latency's slope, if the signal is a part of that."""
+    return _TOTALS if signal in TOTAL_SIGNALS and not spec.reads_totals else None
 
 
 def _missing_for_rejections(spec: Spec, signal: Signal) -> str | None:

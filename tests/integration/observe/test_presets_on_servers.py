@@ -163,6 +163,18 @@ def test_recorded_values_do_not_depend_on_the_scrape_setup(read, preset, release
     assert fresh_values(variant) == pytest.approx(expected, rel=0.04)  # a total is up to 30 s older
 
 
+@pytest.mark.parametrize("variant", EVERY)
+@pytest.mark.parametrize(("preset", "release"), [c for c in SERVERS if Signal.FINISHED in load_preset(c[0]).queries])
+def test_the_totals_give_the_mean_latency_in_seconds(read, preset, release, variant):
+    instances, _, optional = read[preset, release, variant]
+    (samples,) = instances.values()
+    (totals,) = optional.values()
+    if isinstance(samples[Signal.LATENCY], Fresh):
+        assert totals[Signal.LATENCY_SUM] / totals[Signal.FINISHED] == pytest.approx(samples[Signal.LATENCY].value)
+    else:
+        assert Signal.LATENCY_SUM not in totals
+
+
 @pytest.mark.parametrize(("preset", "release"), SERVERS)
 def test_a_fleet_of_one_has_the_quantiles_of_its_server(read, preset, release):
     queries = load_preset(preset).queries

@@ -32,3 +32,7 @@ queries:
   inFlight: |-
     sum by ($by) (rate(bentoml_api_server_request_duration_seconds_sum{$selector,endpoint!~"/(health|live|ready)z",exported_endpoint!~"/(health|live|ready)z"}[$window])) > 0
     or sum by ($by) (bentoml_api_server_request_in_progress{$selector,endpoint!~"/(health|live|ready)z",exported_endpoint!~"/(health|live|ready)z"})
+  finished: |-
+    sum by ($by) (bentoml_api_server_request_duration_seconds_count{$selector,endpoint!~"/(health|live|ready)z",exported_endpoint!~"/(health|live|ready)z"})
+  latencySum: |-
+    sum by ($by) (bentoml_api_server_request_duration_seconds_sum{$selector,endpoint!~"/(health|live|ready)z",exported_endpoint!~"/(health|live|ready)z"})

@@ -67,3 +67,7 @@ queries:
   inFlight: |-
     sum by ($by) (rate(bentoml_service_request_duration_seconds_sum{$selector,$requests}[$window]) $entry) > 0
     or sum by ($by) (bentoml_service_request_in_progress{$selector,$requests} $entry)
+  finished: |-
+    sum by ($by) (bentoml_service_request_duration_seconds_count{$selector,$requests} $entry)
+  latencySum: |-
+    sum by ($by) (bentoml_service_request_duration_seconds_sum{$selector,$requests} $entry)

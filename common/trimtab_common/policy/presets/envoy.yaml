@@ -57,3 +57,7 @@ queries:
     or sum by ($by) (envoy_cluster_upstream_rq_active{$selector}) + sum by ($by) (envoy_cluster_upstream_rq_pending_active{$selector})
   queue: |-
     sum by ($by) (envoy_cluster_upstream_rq_pending_active{$selector})
+  finished: |-
+    sum by ($by) (envoy_cluster_upstream_rq_time_count{$selector})
+  latencySum: |-
+    sum by ($by) (envoy_cluster_upstream_rq_time_sum{$selector}) / 1e3

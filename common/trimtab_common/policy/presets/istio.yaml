@@ -38,3 +38,7 @@ queries:
     or 0 * sum by ($by) (rate(istio_requests_total{$selector,reporter="destination"}[$window]))
   inFlight: |-
     sum by ($by) (rate(istio_request_duration_milliseconds_sum{$selector,reporter="destination"}[$window])) / 1e3
+  finished: |-
+    sum by ($by) (istio_request_duration_milliseconds_count{$selector,reporter="destination"})
+  latencySum: |-
+    sum by ($by) (istio_request_duration_milliseconds_sum{$selector,reporter="destination"}) / 1e3

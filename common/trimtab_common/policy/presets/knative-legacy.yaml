@@ -59,3 +59,9 @@ queries:
       or sum by ($by) (rate(revision_app_request_latencies_sum{$selector}[$window]))
     )
     / 1e3
+  finished: |-
+    sum by ($by) (revision_request_latencies_count{$selector})
+    or sum by ($by) (revision_app_request_latencies_count{$selector})
+  latencySum: |-
+    sum by ($by) (revision_request_latencies_sum{$selector}) / 1e3
+    or sum by ($by) (revision_app_request_latencies_sum{$selector}) / 1e3

@@ -55,3 +55,9 @@ queries:
     or 0 * sum by ($by) (rate(kn_serving_invocation_duration_seconds_count{$selector}[$window]))
   inFlight: |-
     $seconds
+  finished: |-
+    sum by ($by) (http_server_request_duration_seconds_count{$selector,$proxy})
+    or sum by ($by) (kn_serving_invocation_duration_seconds_count{$selector})
+  latencySum: |-
+    sum by ($by) (http_server_request_duration_seconds_sum{$selector,$proxy})
+    or sum by ($by) (kn_serving_invocation_duration_seconds_sum{$selector})

@@ -56,3 +56,9 @@ queries:
       + (sum by ($by) (rate(request_preprocess_seconds_sum{$selector}[$window])) or 0 * sum by ($by) (rate(request_predict_seconds_sum{$selector}[$window])))
       + (sum by ($by) (rate(request_postprocess_seconds_sum{$selector}[$window])) or 0 * sum by ($by) (rate(request_predict_seconds_sum{$selector}[$window])))
     )
+  finished: |-
+    sum by ($by) (request_predict_seconds_count{$selector})
+  latencySum: |-
+    sum by ($by) (request_predict_seconds_sum{$selector})
+    + (sum by ($by) (request_preprocess_seconds_sum{$selector}) or 0 * sum by ($by) (request_predict_seconds_sum{$selector}))
+    + (sum by ($by) (request_postprocess_seconds_sum{$selector}) or 0 * sum by ($by) (request_predict_seconds_sum{$selector}))

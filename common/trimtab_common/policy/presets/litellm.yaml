@@ -46,3 +46,7 @@ queries:
     or 0 * sum by ($by) (rate(litellm_deployment_total_requests_total{$selector}[$window]))
   inFlight: |-
     sum by ($by) (rate(litellm_llm_api_latency_metric_sum{$selector}[$window]))
+  finished: |-
+    sum by ($by) (litellm_llm_api_latency_metric_count{$selector})
+  latencySum: |-
+    sum by ($by) (litellm_llm_api_latency_metric_sum{$selector})

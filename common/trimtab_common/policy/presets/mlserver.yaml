@@ -37,3 +37,7 @@ queries:
   inFlight: |-
     sum by ($by) (rate(rest_server_request_duration_seconds_sum{$selector,path!~"$probes"}[$window])) > 0
     or sum by ($by) (rest_server_requests_in_progress{$selector})
+  finished: |-
+    sum by ($by) (rest_server_request_duration_seconds_count{$selector,path!~"$probes"})
+  latencySum: |-
+    sum by ($by) (rest_server_request_duration_seconds_sum{$selector,path!~"$probes"})

@@ -45,3 +45,7 @@ queries:
     or 0 * sum by ($by) (rate(http_server_duration_milliseconds_count{$selector,http_target!~"$probes"}[$window]))
   inFlight: |-
     sum by ($by) (rate(http_server_duration_milliseconds_sum{$selector,http_target!~"$probes"}[$window])) / 1e3
+  finished: |-
+    sum by ($by) (http_server_duration_milliseconds_count{$selector,http_target!~"$probes"})
+  latencySum: |-
+    sum by ($by) (http_server_duration_milliseconds_sum{$selector,http_target!~"$probes"}) / 1e3

@@ -50,3 +50,7 @@ queries:
     or 0 * $count
   inFlight: |-
     sum by ($by) (rate(http_server_request_duration_seconds_sum{$selector,http_route!~"$probes"}[$window]))
+  finished: |-
+    sum by ($by) (http_server_request_duration_seconds_count{$selector,http_route!~"$probes"})
+  latencySum: |-
+    sum by ($by) (http_server_request_duration_seconds_sum{$selector,http_route!~"$probes"})

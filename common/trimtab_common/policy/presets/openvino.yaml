@@ -37,3 +37,7 @@ queries:
   inFlight: |-
     sum by ($by) (rate(ovms_request_time_us_sum{$selector}[$window])) / 1e6 > 0
     or sum by ($by) (ovms_current_requests{$selector})
+  finished: |-
+    sum by ($by) (ovms_request_time_us_count{$selector})
+  latencySum: |-
+    sum by ($by) (ovms_request_time_us_sum{$selector}) / 1e6

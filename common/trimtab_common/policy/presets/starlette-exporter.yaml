@@ -7,6 +7,9 @@ requires:
   - starlette_request_duration_seconds_count
 notes:
   - >-
+    Call `handle_metrics` from an `async def` endpoint. As a route of its own, it waits for a thread once 40 requests
+    are open, so scrapes time out in an overload.
+  - >-
     With several workers in one pod (`uvicorn --workers`, gunicorn), set `PROMETHEUS_MULTIPROC_DIR` to an empty
     directory. Otherwise each scrape reaches a different worker, and all rates are wrong.
   - >-
@@ -14,6 +17,13 @@ notes:
     excluded, and the scrape itself does not count as a request in flight.
   - >-
     The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
+async_page: |-
+  replace the route of `handle_metrics` with:
+
+  async def metrics(request):
+      return handle_metrics(request)
+
+  app.add_route("/metrics", metrics)
 cannot_show:
   latency: >-
     a stream that breaks counts as an error, but is timed only until its last chunk
@@ -44,3 +54,7 @@ queries:
   inFlight: |-
     sum by ($by) (rate(starlette_request_duration_seconds_sum{$selector,path!~"$probes"}[$window])) > 0
     or clamp_min(sum by ($by) (starlette_requests_in_progress{$selector}) - 1, 0)
+  finished: |-
+    sum by ($by) (starlette_request_duration_seconds_count{$selector,path!~"$probes"})
+  latencySum: |-
+    sum by ($by) (starlette_request_duration_seconds_sum{$selector,path!~"$probes"})

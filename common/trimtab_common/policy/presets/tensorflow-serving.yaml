@@ -36,3 +36,7 @@ queries:
     or 0 * sum by ($by) (rate(:tensorflow:serving:request_count{$selector}[$window]))
   inFlight: |-
     sum by ($by) (rate(:tensorflow:serving:request_latency_sum{$selector}[$window])) / 1e6
+  finished: |-
+    sum by ($by) (:tensorflow:serving:request_latency_count{$selector})
+  latencySum: |-
+    sum by ($by) (:tensorflow:serving:request_latency_sum{$selector}) / 1e6

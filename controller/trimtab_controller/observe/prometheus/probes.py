@@ -17,10 +17,10 @@ METHOD_LABELS = {
 }
 """By the label for the path."""
 
-_FILTERED_RATE = re.compile(
-    rf"rate\((?P<metric>\w+)\{{\$selector,(?P<label>{'|'.join(METHOD_LABELS)})!~\"(?P<excluded>[^\"]*)\"[^}}]*\}}"
-    r"\[\$window\]\)"
+_FILTERED_SERIES = re.compile(
+    rf"(?P<metric>\w+)\{{\$selector,(?P<label>{'|'.join(METHOD_LABELS)})!~\"(?P<excluded>[^\"]*)\"[^}}]*\}}"
 )
+_FILTERED_RATE = re.compile(rf"rate\({_FILTERED_SERIES.pattern}\[\$window\]\)")
 _PLAIN_PATH = re.compile(r"[\w/.:~-]{1,200}", re.ASCII)
 
 
@@ -28,13 +28,33 @@ def without_probes(template: str, probe_rps: Mapping[str, float], window_seconds
     """Return a preset's query with the probes' rates as 0. Each filtered `rate` must be the whole operand of a sum."""
 
     def rewrite(rate: re.Match[str]) -> str:
-        paths = sorted(p for p in probe_rps if _PLAIN_PATH.fullmatch(p) and not re.fullmatch(rate["excluded"], p))
+        paths = _counted_paths(rate, probe_rps)
         if not paths:
             return rate[0]
         highest_rps = RATE_TOLERANCE * max(probe_rps[path] for path in paths) + SPARE_REQUESTS / window_seconds
-        counter = re.sub(r"_(sum|bucket)$", "_count", rate["metric"])
-        pattern = "|".join(paths).replace(".", "[.]")
-        probes = f'{counter}{{$selector,{rate["label"]}=~"{pattern}",{METHOD_LABELS[rate["label"]]}="GET"}}'
+        probes = _probe_counter(rate, paths)
         return f"{rate[0]} unless ignoring (le) (rate({probes}[$window]) <= {highest_rps:.4f}) or 0 * {rate[0]}"
 
     return _FILTERED_RATE.sub(rewrite, template)
+
+
+def total_without_probes(template: str, probe_rps: Mapping[str, float]) -> str:
+    """Return a preset's total without any GET of a probed path. It would jump if that depended on their rate."""
+
+    def rewrite(series: re.Match[str]) -> str:
+        paths = _counted_paths(series, probe_rps)
+        return f"{series[0]} unless {_probe_counter(series, paths)}" if paths else series[0]
+
+    return _FILTERED_SERIES.sub(rewrite, template)
+
+
+def _counted_paths(series: re.Match[str], probe_rps: Mapping[str, float]) -> list[str]:
+    """Return the probed paths that the preset's own filter lets through."""
+    return sorted(p for p in probe_rps if _PLAIN_PATH.fullmatch(p) and not re.fullmatch(series["excluded"], p))
+
+
+def _probe_counter(series: re.Match[str], paths: list[str]) -> str:
+    """Return the selector for a metric's count of the GET requests to these paths."""
+    counter = re.sub(r"_(sum|bucket)$", "_count", series["metric"])
+    pattern = "|".join(paths).replace(".", "[.]")
+    return f'{counter}{{$selector,{series["label"]}=~"{pattern}",{METHOD_LABELS[series["label"]]}="GET"}}'

@@ -98,11 +98,14 @@ class QueryRunner:
         at = self.at - max(map(self._lag_seconds, batch.signal_queries))
         return self._guarded_call(lambda: self.server.read(batch.query, at, self.deadline, label_reader(batch)))
 
-    def run_aside(self, batches: Iterable[BatchedQuery], results: dict[str, PolicyMetrics]) -> None:
-        """Run batched queries into other results, so that a failure is reported but leaves the policies' data whole."""
+    def run_aside(
+        self, batches: Iterable[BatchedQuery], results: dict[str, PolicyMetrics], *, reports: bool = True
+    ) -> None:
+        """Run batched queries into other results, so that a failure leaves the policies' data whole."""
         runner = QueryRunner(self.server, self.at, self.deadline, results, self.state, answered=True)
         runner.run_all(batches)
-        self.problems += runner.problems
+        if reports:
+            self.problems += runner.problems
 
     def try_run(self, batch: BatchedQuery) -> QueryResult[SeriesLabels] | None:
         """Run a batched query; on failure, queue the error for `report_failures` and return None."""

@@ -165,9 +165,8 @@ def use_native_histograms(template: str, histograms: frozenset[str]) -> str:
         template = re.sub(rf"\b{escaped}_bucket\b", name, template)
         sums = rf"\brate\({escaped}_(sum|count)(\{{[^}}]*\}}\[[$\w]+\])\)"
         template = re.sub(sums, rf"histogram_\1(rate({name}\2))", template)
-        template = re.sub(
-            rf"(?<!timestamp\()\b{escaped}_count(\{{[^}}]*\}})(?!\[)", rf"histogram_count({name}\1)", template
-        )
+        totals = rf"(?<!timestamp\()(?<![\w:]){escaped}_(sum|count)(\{{[^}}]*\}})(?!\[)"
+        template = re.sub(totals, rf"histogram_\1({name}\2)", template)
         template = re.sub(rf"\b{escaped}_(sum|count)\b", name, template)
     return template
 

@@ -78,6 +78,7 @@ def test_preset_definitions_are_complete_and_consistent(name):
         "requires",
         "notes",
         "unseen_wait",
+        "async_page",
         "cannot_show",
         "may_push",
         "is_sidecar",

@@ -82,6 +82,7 @@ def test_query_stays_short_with_a_hundred_labels(policy):
             "max by ($by) (timestamp(x_count{$selector}))", "max by ($by) (timestamp(x{$selector}))", id="age"
         ),
         pytest.param("sum by ($by) (x_count{$selector})", "sum by ($by) (histogram_count(x{$selector}))", id="counter"),
+        pytest.param("sum by ($by) (x_sum{$selector})", "sum by ($by) (histogram_sum(x{$selector}))", id="total"),
         pytest.param(
             "sum by ($by) (rate(y_count{$selector}[$window]))",
             "sum by ($by) (rate(y_count{$selector}[$window]))",
