@@ -12,7 +12,7 @@ spec:
     key: pod                          # the label that identifies a server
     endpoint: "http://{pod_ip}:8000"  # the address published to clients
   signals:
-    preset: fastapi
+    preset: fastapi                   # serve /metrics from an `async def` endpoint: docs/signals.md#metrics-under-load
   slo: {latency: 500ms, quantile: 0.95, errors: 1%}
   routing: {}                         # publish load balancing weights; remove the section to disable them
   concurrency: {queue: model_requests, perInstance: 5, min: 1, max: 200}   # Trimtab's own queue

@@ -4,15 +4,20 @@ A model that blocks the event loop, or a server whose workers are all busy, repo
 Prometheus' scrape stands in the same queue as the requests, so its duration is a sample of their wait.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from math import inf
 
+from trimtab._project import DOCS
+from trimtab_common.policy.presets import load_preset
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.scrape_defaults import SCRAPES_PER_WINDOW
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.model.replicas_state import ScrapeState
+from trimtab_controller.model.snapshot import Instance
 
+MANUAL = f"{DOCS}/signals.md#metrics-under-load"
 MIN_IN_FLIGHT = 0.3
 """A server with fewer requests in flight hardly has a queue, so a slow scrape of it has another cause."""
 PAGE_VARIATION = 5.0
@@ -70,10 +75,34 @@ def is_known_to_block(state: ScrapeState, now: float) -> bool:
 
 
 def is_silent(member: Member) -> bool:
+    """Return whether a member's scrapes time out."""
+    return member.seen is not None and times_out(member.seen)
+
+
+def times_out(instance: Instance) -> bool:
     """Return whether half of a server's recent scrapes have timed out. A refused connection fails at once."""
-    success = _scrape_signal(member, Signal.SCRAPE_SUCCESS)
-    seconds = _scrape_signal(member, Signal.SCRAPE_WAIT) or 0.0
+    success = instance.optional_signals.get(Signal.SCRAPE_SUCCESS)
+    seconds = instance.optional_signals.get(Signal.SCRAPE_WAIT, 0.0)
     return success is not None and success <= 0.5 and seconds > LONG_WAIT_SECONDS
+
+
+def warn_scrape_timeouts(policy: LoadPolicy, instances: Collection[Instance]) -> str | None:
+    """Return a warning if half of the servers' scrapes time out, and their preset has a page that needs no thread.
+
+    A silent server does not show whether its threads or its event loop are busy, so each remedy states its condition.
+    """
+    preset = policy.spec.signals.preset
+    async_page = "" if preset is None else load_preset(preset).async_page
+    running = [instance for instance in instances if not instance.terminating]
+    silent = sum(map(times_out, running))
+    if not async_page or not silent or 2 * silent < len(running):
+        return None
+    return (
+        "scrapes time out, so the servers' load is unknown. Unless the network is at fault, /metrics waits behind "
+        f"requests ({MANUAL}). The gateway sees the arrivals itself, if you send the requests through it. "
+        "If an `async def` handler blocks the event loop, no endpoint can answer: make it a `def` handler first. "
+        f"With `def` handlers, /metrics must not wait for one of their threads, so {async_page}"
+    )
 
 
 def has_answered(member: Member) -> bool:

@@ -3,7 +3,9 @@
 from collections.abc import Iterable
 from typing import Any
 
+from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import ERRORS, Signal
+from trimtab_controller.decide.socket_wait import warn_scrape_timeouts
 from trimtab_controller.model.objective import measure_instance
 from trimtab_controller.model.plan import EndpointState, RankedEndpoint
 from trimtab_controller.model.problem import Problem
@@ -172,7 +174,7 @@ def service_status(tick: PolicyTick) -> tuple[str, str]:
     return slo_status(level)
 
 
-def dashboard_notes(tick: PolicyTick, problems: Iterable[Problem]) -> list[dict[str, str]]:
+def dashboard_notes(policy: LoadPolicy, tick: PolicyTick, problems: Iterable[Problem]) -> list[dict[str, str]]:
     """Return the notes about a service, such as missing data, overload and holds, the most severe first."""
     plan, notes = tick.plan, list[tuple[str, str]]()
     if tick.service.metrics_problem is not None:
@@ -180,6 +182,8 @@ def dashboard_notes(tick: PolicyTick, problems: Iterable[Problem]) -> list[dict[
     failure = find_publish_failure(tick)
     if failure is not None:
         notes.append(("not published", f"{failure.reason}. The limit and weights shown are the last published ones."))
+    if timeouts := warn_scrape_timeouts(policy, tick.service.instances):
+        notes.append(("warning", timeouts))
     notes += [("down", f"{each.name}: {UNREACHABLE}") for each in tick.service.instances if each.unreachable]
     if plan.overload is not None:
         notes.append(("overloaded", str(plan.overload.reason)))

@@ -207,7 +207,7 @@ class PolicyHistory:
             "demand": demand_report(tick.plan.demand),
             "instances": instance_rows(tick, self.in_force),
             "share_not_measured": measure_shares(tick.service).not_measured,
-            "notes": dashboard_notes(tick, self.problems),
+            "notes": dashboard_notes(self.policy, tick, self.problems),
             "standing": {"is": now, "since": self.standing[1], "text": text},
             "scale_up": scale_up_status(spec, tick),
             **rules,

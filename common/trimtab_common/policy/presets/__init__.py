@@ -40,6 +40,7 @@ class Preset:
         cpu_ignores_load: whether the server uses CPU regardless of load, which the preset declares by `cpu: null`.
         llm: whether the server generates text. A proxy's preset does not know what is behind it, so it is false there.
         unseen_wait: where requests wait without any signal or scrape showing it, and what to do about that.
+        async_page: how to replace a metrics page that waits for a thread, and after an empty line the code to paste.
         cannot_show: by signal, what the server's metrics leave out, and what to do about that.
         may_push: whether each of the server's processes may push its own series instead of being scraped.
         is_sidecar: whether a proxy before the server exports the metrics. Its timers include the server's socket,
@@ -60,6 +61,7 @@ class Preset:
     cpu_ignores_load: bool = False
     llm: bool = False
     unseen_wait: str = ""
+    async_page: str = ""
     cannot_show: Mapping[Signal, str] = field(default_factory=dict)
     may_push: bool = False
     is_sidecar: bool = False
@@ -102,6 +104,7 @@ def load_preset(name: str) -> Preset:
         cpu_ignores_load=queries.get(Signal.CPU, "") is None,
         llm=raw.get("llm", False),
         unseen_wait=raw.get("unseen_wait", ""),
+        async_page=raw.get("async_page", ""),
         cannot_show=MappingProxyType({Signal(key): text for key, text in raw.get("cannot_show", {}).items()}),
         may_push=raw.get("may_push", False),
         is_sidecar=raw.get("is_sidecar", False),

@@ -7,6 +7,9 @@ requires:
   - http_request_duration_seconds_count
 notes:
   - >-
+    Serve /metrics from an `async def` endpoint. That of the instrumentator's `expose()` waits for a thread once 40
+    requests are open, so scrapes time out in an overload.
+  - >-
     With several workers in one pod (`uvicorn --workers`, gunicorn), set `PROMETHEUS_MULTIPROC_DIR` to an empty
     directory. Otherwise each scrape reaches a different worker, and all rates are wrong.
   - >-
@@ -22,6 +25,18 @@ notes:
   - >-
     If the server sheds load with 429, set `should_group_status_codes=False`. Otherwise a 429 looks like any other 4xx,
     and counts among the `rejections`.
+async_page: |-
+  remove the instrumentator's `.expose(app)`, and add:
+
+  import os
+  from fastapi.responses import Response
+  from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, generate_latest, multiprocess
+
+  @app.get("/metrics", include_in_schema=False)
+  async def metrics() -> Response:
+      has_workers = "PROMETHEUS_MULTIPROC_DIR" in os.environ
+      source = multiprocess.MultiProcessCollector(None) if has_workers else REGISTRY
+      return Response(generate_latest(source), media_type=CONTENT_TYPE_LATEST)
 cannot_show:
   errors: >-
     a stream that breaks after its headers counts as a success; the opentelemetry preset counts it as an error

@@ -27,6 +27,10 @@ SLO_HINT = "# slo: {latency: 60s}  # set a target above the duration of a reques
 SLOTS_HINT = (
     "  # concurrency: {perInstance: 1}  # the requests that one pod runs at once; set it to scale before they queue\n"
 )
+ASYNC_PAGE_HINT = (
+    "    # Serve /metrics from an `async def` endpoint, or scrapes time out under load:\n"
+    f"    # {DOCS}/signals.md#metrics-under-load\n"
+)
 _PLAIN_SCALAR = re.compile(r"([a-z]|\.\./)[A-Za-z0-9_./-]*")
 _YAML_KEYWORDS = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
 """Words that are not text in YAML 1.1, which kubectl and kustomize read."""
@@ -88,6 +92,7 @@ def _render_with_metrics(service: DiscoveredService) -> str:
     selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
     scrape_seconds = round_scrape_interval(target.every)
     port_note = "; the port is a guess" if service.is_port_assumed else ""
+    page_hint = ASYNC_PAGE_HINT if target.preset.async_page else ""
     samples = "pushes" if target.is_pushed else "scrapes"
     return f"""\
   instances:
@@ -95,6 +100,7 @@ def _render_with_metrics(service: DiscoveredService) -> str:
     key: {service.key}  # the label that identifies an instance
     endpoint: "{service.endpoint}"  # where clients reach an instance{port_note}
   signals:
+{page_hint}\
     preset: {target.preset.name}  # it exports {target.preset.requires[0]}
     window: {math.ceil(4 * scrape_seconds / 60)}m  # at least four {samples}: they come every {scrape_seconds:.0f} s
   {_render_slo(service)}

@@ -1,9 +1,10 @@
-"""The current warnings about metrics that are complete, but probably misleading."""
+"""The current warnings about metrics that probably mislead, or that vanish under load."""
 
 from collections.abc import Callable, Collection
 from math import inf
 
 from trimtab_common.policy.schema import LoadPolicy
+from trimtab_controller.decide.socket_wait import warn_scrape_timeouts
 from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.diagnosis.misreadings import (
@@ -35,7 +36,9 @@ class MetricWarnings:
         self, policy: LoadPolicy, service: ServiceSnapshot, metrics: PolicyMetrics, namesake_length: int = 0
     ) -> None:
         """Replace a policy's warnings with those of this tick. `namesake_length` is that of `RedisView`."""
+        timeouts = warn_scrape_timeouts(policy, service.instances)
         by_subject = {
+            "scrape timeouts": timeouts and f"{policy.key}: warning: {timeouts}",
             "unseen wait": warn_unseen_wait(policy, service, metrics.full_workers),
             "mean above quantile": warn_mean_above_quantile(policy, service),
             "counter resets": warn_counter_resets(policy, service, metrics.counter_resets),

@@ -52,6 +52,13 @@ def test_uncommented_section_scales_the_workload_from_its_pods_to_twice_as_many(
     assert scaling.model_fields_set == {"scaleTargetRef", "minReplicas", "maxReplicas"}
 
 
+@pytest.mark.parametrize("preset", ["fastapi", "starlette-exporter", "vllm"])
+def test_a_server_whose_page_waits_for_a_thread_gets_a_hint(preset):
+    assert ("`async def` endpoint" in templates.render_policy(discover([DEPLOYMENT], preset=preset))) is (
+        preset != "vllm"
+    )
+
+
 def test_several_servers_in_one_pod_count_as_one_replica():
     assert uncommented_scaling(discover([DEPLOYMENT] * 2, ports=(8000, 8001, 8002))).minReplicas == 2
 
