@@ -79,6 +79,8 @@ class Remedy(Enum):
     """The preset's `unseen_wait` says where requests wait."""
     SCRAPE_WAIT = auto()
     """The controller adds the wait that the scrapes show."""
+    SILENCE = auto()
+    """The controller sees that the scrapes time out, and warns with the preset's `async_page`."""
     SUCCESSES_ONLY = auto()
     """Nothing: the server times only its successes, so quick refusals cannot make it look fast."""
 

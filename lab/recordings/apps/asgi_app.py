@@ -8,7 +8,7 @@ from opentelemetry.sdk.metrics import MeterProvider
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_fastapi_instrumentator import Instrumentator
 from pydantic import BaseModel
-from sleeper import infer, infer_blocking
+from sleeper import infer, infer_blocking, infer_from_thread
 from starlette_exporter import PrometheusMiddleware, handle_metrics
 
 app = FastAPI()
@@ -32,6 +32,11 @@ async def predict(task: Task):
 @app.post("/blocking")
 async def blocking(task: Task):
     return infer_blocking(task.seconds, task.fail)
+
+
+@app.post("/threaded")
+def threaded(task: Task):
+    return infer_from_thread(task.seconds, task.fail)
 
 
 @app.post("/stream")

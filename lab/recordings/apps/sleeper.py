@@ -2,8 +2,10 @@
 
 import asyncio
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 _slots = asyncio.Semaphore(2)
+_device = ThreadPoolExecutor(2)
 
 
 async def infer(seconds, fail):
@@ -15,6 +17,10 @@ async def infer(seconds, fail):
 def infer_blocking(seconds, fail):
     time.sleep(seconds)
     return _finish(fail)
+
+
+def infer_from_thread(seconds, fail):
+    return _device.submit(infer_blocking, seconds, fail).result()
 
 
 def _finish(fail):

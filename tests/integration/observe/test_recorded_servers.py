@@ -21,8 +21,10 @@ from trimtab._clock import SYSTEM_CLOCK
 from trimtab_common.deadline import Deadline
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.settings import Settings
-from trimtab_common.signals import Signal
+from trimtab_common.signals import TOTAL_SIGNALS, Signal
+from trimtab_controller.decide.replicas.measure.latency_slope import read_slope, record_fleet, record_scrapes
 from trimtab_controller.decide.replicas.measure.load import measure_load
+from trimtab_controller.decide.socket_wait import is_silent, warn_scrape_timeouts
 from trimtab_controller.decide.view import build_view
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.observe.observer import Observer
@@ -89,19 +91,25 @@ def states_with(remedy):
 
 @pytest.fixture(scope="module")
 def view_of(backfilled_prometheus, policy):
-    """Return a function that replays a recording, and returns the controller's view at its end."""
+    """Return a function that replays a recording, and returns the controller's view some seconds before its end."""
     url = backfilled_prometheus("", "--web.enable-remote-write-receiver")
     settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS)
 
     @cache
-    def observe(name, state, pipeline=DIRECT):
-        server = SERVERS[name]
+    def store(name, state, pipeline):
         job = f"{name}-{state}-{pipeline.rename.__name__}-{pipeline.lag_seconds}".replace("_", "-")
         recording = load_recording(name, state)
         renamed = [
             (labels | {"__name__": pipeline.rename(labels["__name__"])}, values) for labels, values in recording.series
         ]
         replay(url, replace(recording, series=renamed), {"job": job, "instance": "server:8000"}, NOW - 1)
+        return job
+
+    @cache
+    def observe(name, state, pipeline=DIRECT, *, seconds_before=0):
+        server = SERVERS[name]
+        job = store(name, state, pipeline)
+        at = NOW + pipeline.lag_seconds - seconds_before
         rules = policy(
             job,
             selector={"job": job, **server.selector},
@@ -112,7 +120,7 @@ def view_of(backfilled_prometheus, policy):
             scaling={"scaleTargetRef": {"name": job}},
         )
         with closing(Observer(settings, kube=None, redis=None)) as observer:
-            snapshot = observer.observe([rules], NOW + pipeline.lag_seconds, Deadline.after(PATIENCE_SECONDS))
+            snapshot = observer.observe([rules], at, Deadline.after(PATIENCE_SECONDS))
         return build_view(rules, snapshot.services[rules.key], PolicyState())
 
     return observe
@@ -139,7 +147,8 @@ def readings_of(view):
     (instance,) = view.service.instances
     signals = {str(signal): instance.fresh_value(signal) for signal in Signal}
     fleet = {f"fleet's {signal}": value for signal, value in view.service.fleet_quantiles.items()}
-    return signals | fleet | {"latency with waits": view.level.latency}
+    totals = {str(signal): instance.optional_signals.get(signal) for signal in TOTAL_SIGNALS}
+    return signals | totals | fleet | {"latency with waits": view.level.latency}
 
 
 @pytest.mark.parametrize("name", SERVERS)
@@ -148,6 +157,8 @@ def test_a_pipeline_changes_no_reading(view_of, name):
     distinct = {(stored_names(name, each), each.lag_seconds): title for title, each in PIPELINES.items()}
     distinct.pop((stored_names(name, DIRECT), 0), None)
     for title, state in product(distinct.values(), State):
+        if PIPELINES[title].lag_seconds and (name, state) in states_with(Remedy.SILENCE):
+            continue  # a first tick has no sample from which to measure the lag
         expected = pytest.approx(readings_of(view_of(name, state)), nan_ok=True)
         assert readings_of(view_of(name, state, PIPELINES[title])) == expected, f"{state}, {title}"
 
@@ -191,6 +202,44 @@ def test_the_controller_recovers_the_wait_in_a_blocked_socket_from_the_scrapes(v
     # Leaving out the slowest third of the scrapes may understate it.
     assert 1 / 2.5 < view.level.latency / truth[Signal.LATENCY_QUANTILE] < 2.5
     assert 1 / 2.5 < in_flight / truth[Signal.IN_FLIGHT] < 2.5
+
+
+@pytest.mark.parametrize(
+    ("name", "state"),
+    [
+        (name, state)
+        for name, state in CASES
+        if Signal.FINISHED in load_preset(SERVERS[name].preset).queries
+        and (name, state) not in states_with(Remedy.SILENCE)
+    ],
+)
+def test_the_totals_rise_as_the_rate_and_the_latency_say(view_of, name, state):
+    (first,) = view_of(name, state, seconds_before=WINDOW_SECONDS).service.instances
+    (last,) = view_of(name, state).service.instances
+    rise = {signal: last.optional_signals[signal] - first.optional_signals[signal] for signal in TOTAL_SIGNALS}
+    mean_seconds = rise[Signal.LATENCY_SUM] / rise[Signal.FINISHED]
+    assert mean_seconds == pytest.approx(last.fresh_value(Signal.LATENCY), rel=0.1)
+    if state is not State.FAILING:  # some servers do not time their failures
+        assert compare(Signal.RATE, rise[Signal.FINISHED] / WINDOW_SECONDS, last.fresh_value(Signal.RATE)) is None
+
+
+@pytest.mark.parametrize(("name", "state"), states_with(Remedy.SILENCE))
+def test_a_server_whose_page_waits_for_a_thread_falls_silent_and_causes_a_warning(view_of, name, state):
+    view = view_of(name, state)
+    assert [is_silent(member) for member in view.fleet] == [True]
+    assert "async def metrics" in warn_scrape_timeouts(view.policy, view.service.instances)
+
+
+def test_the_slope_shows_the_arrivals_until_the_threads_are_taken(view_of):
+    load = SERVERS["fastapi-threaded"].loads[State.FULL]
+    scrapes = {}
+    for seconds_before in (65, 60, 55):  # the last scrapes with fewer than 40 open requests
+        view = view_of("fastapi-threaded", State.FULL, seconds_before=seconds_before)
+        scrapes = record_scrapes(view, scrapes)
+    reading = read_slope(scrapes, record_fleet(view, ()), target_seconds=1.0)
+    assert reading.served_rps == pytest.approx(4.0, rel=0.05)
+    assert reading.arriving_rps == pytest.approx(load.clients / load.period_seconds, rel=0.05)
+    assert warn_scrape_timeouts(view.policy, view.service.instances) is None
 
 
 @pytest.mark.parametrize(("name", "state"), states_with(Remedy.SUCCESSES_ONLY))
