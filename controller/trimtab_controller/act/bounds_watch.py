@@ -199,7 +199,7 @@ class BoundsWatch:
         """Return the write that restores the object's bounds, or None if it needs none."""
         if (live.spec.target_kind, live.spec.target_name) != guarded.workload:
             return None
-        live = restricted_to(live, guarded.scaling.handed_over)
+        live = restricted_to(live, guarded.scaling.handed_over, inherits_minimum=guarded.scaling.inherits_minimum)
         after = restored_spec(guarded.guard, live, self._clock.time())
         if guarded.grant is not None:
             after = within_grant(after, guarded.grant, live, self._clock.time())

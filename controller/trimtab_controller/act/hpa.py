@@ -89,7 +89,9 @@ class HpaWriter:
         """Check a write against the current object, and apply it. Raise `Conflict` if the object changes in between."""
         scaler = scaling.scaler
         live = self.read(scaler, write.namespace, write.name, deadline)
-        live = None if live is None else restricted_to(seen_by_policy(live, policy), scaling.handed_over)
+        if live is not None:
+            live = seen_by_policy(live, policy)
+            live = restricted_to(live, scaling.handed_over, inherits_minimum=scaling.inherits_minimum)
         name = f"{scaler.word} {write.name}"
         objection = patch.write_objection(live, write, at, is_pooled=scaling.gpuPool is not None)
         if objection:

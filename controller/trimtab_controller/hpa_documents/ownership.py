@@ -1,20 +1,34 @@
 """Which fields of an HPA or ScaledObject a policy moves, and which of them another manager has taken."""
 
 from collections.abc import Collection
+from dataclasses import replace
 
 from trimtab_common.scaler_kinds import BOUNDS, FIELDS
-from trimtab_controller.hpa_documents.parse import MANAGER, field_managers, with_moved
+from trimtab_controller.hpa_documents.parse import INTERACTIVE_MANAGERS, MANAGER, field_managers, with_moved
 from trimtab_controller.model.snapshot import HpaView
 
 
-def restricted_to(view: HpaView, named: Collection[str]) -> HpaView:
-    """Return the view with the policy's managed fields: those in its `scaling`, or all if Trimtab created the HPA."""
+def restricted_to(view: HpaView, named: Collection[str], *, inherits_minimum: bool = False) -> HpaView:
+    """Return the view with the policy's managed fields: those in its `scaling`, or all if Trimtab created the HPA.
+
+    Args:
+        inherits_minimum: whether the HPA's own minimum is the policy's floor, so that editing it is no conflict.
+    """
     if view.created:
         return with_moved(view, FIELDS)
     moved = [bound for bound in BOUNDS if bound in named]
     if not view.has_scaling_modifiers and any(target.name in named for target in view.spec.targets):
         moved.append("metrics")
+    if inherits_minimum and is_minimum_edited(view):
+        others = tuple(field for field in moved if field != "minReplicas")
+        return replace(with_moved(view, others), moved=tuple(moved))
     return with_moved(view, tuple(moved))
+
+
+def is_minimum_edited(view: HpaView) -> bool:
+    """Return whether a person has edited or patched minReplicas, and no deployment tool also declares that value."""
+    managers = set(field_managers(view, "minReplicas"))
+    return bool(managers) and managers.issubset(INTERACTIVE_MANAGERS)
 
 
 def taken_by(view: HpaView, field: str) -> str | None:

@@ -159,6 +159,8 @@ def _original_annotation(live: HpaView) -> str:
     if before and is_copy and OWN_MAX in live.annotations:  # restored from a backup, with a grant as its maximum
         kept.append("maxReplicas")
     values = {**field_values(live.spec), **{field: before[field] for field in kept}}
+    # A minimum that was set after Trimtab raised the maximum may exceed the original one, which would void the record.
+    values["maxReplicas"] = max(values["minReplicas"], values["maxReplicas"])
     values |= values.pop("metrics")
     spellings = {field: text for field, text in live_spellings(live).items() if field not in kept}
     spellings |= {field: text for field, text in original_spellings(live).items() if field in kept}

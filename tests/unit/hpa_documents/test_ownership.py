@@ -7,7 +7,7 @@ import pytest
 
 from trimtab_controller.hpa_documents import patch
 from trimtab_controller.hpa_documents.ownership import restricted_to
-from trimtab_controller.hpa_documents.parse import blocking_owner, parse_autoscaler
+from trimtab_controller.hpa_documents.parse import blocking_owner, owners_minimum, parse_autoscaler
 from trimtab_controller.model.plan import HpaWrite
 
 ORIGINAL = {"minReplicas": 2, "maxReplicas": 10, "cpu": 70}
@@ -132,3 +132,34 @@ def test_keda_is_no_rival_for_the_triggers_of_its_own_object(manager, is_rival):
     raw = live(ours("minReplicaCount"), entry(manager, "triggers"))
     raw |= {"kind": "ScaledObject", "spec": {"scaleTargetRef": {"name": "web"}, "triggers": []}}
     assert (blocking_owner(parse_autoscaler(raw), ("metrics",)) is not None) is is_rival
+
+
+@pytest.mark.parametrize(
+    ("entries", "is_inherited", "held"),
+    [
+        pytest.param([entry("kubectl-patch", "minReplicas")], True, None, id="a person sets the floor"),
+        pytest.param([entry("kubectl-patch", "minReplicas")], False, "minReplicas", id="the policy states the floor"),
+        pytest.param([entry("helm", "minReplicas")], True, "minReplicas", id="a chart"),
+        pytest.param([entry("kubectl-edit", *ALL)], True, "maxReplicas", id="a person also sets the maximum"),
+        pytest.param(
+            [entry("trimtab-user", "minReplicas"), entry("argocd-controller", "minReplicas")],
+            True,
+            "minReplicas",
+            id="a tool declares the same value",
+        ),
+    ],
+)
+def test_only_a_persons_edit_of_an_inherited_minimum_is_no_conflict(entries, is_inherited, held):
+    view = restricted_to(parse_autoscaler(live(ours(), *entries, least=4)), ALL[:2], inherits_minimum=is_inherited)
+    assert (view.holder and view.holder.field, view.moved) == (held, ALL[:2])
+
+
+def test_an_edited_minimum_above_the_original_maximum_stays_the_floor():
+    raw = live(ours(*REST), entry("kubectl-patch", "minReplicas"), least=12)
+    raw["spec"]["maxReplicas"] = 20
+    view = parse_autoscaler(raw)
+    write = HpaWrite("models", "web", view.spec, replace(view.spec, min_replicas=15), "load")
+    raised = live(ours(*ALL), least=15)
+    raised["spec"]["maxReplicas"] = 20
+    raised["metadata"]["annotations"] = patch.apply_body(write, "models/web", view)["metadata"]["annotations"]
+    assert owners_minimum(parse_autoscaler(raised)) == 12

@@ -56,3 +56,55 @@ def test_an_hpa_that_was_adopted_without_its_minimum_needs_a_hand_over(world):
     )
     world.run_ticks(4)
     assert world.hpa_bounds()[0] > OWN_MINIMUM
+
+
+def edit_minimum(world, replicas, manager="kubectl-patch"):
+    world.store.merge(HPAS, world.namespace, "chat", {"spec": {"minReplicas": replicas}}, manager)
+
+
+def set_load(world, *, is_overloaded):
+    for server in world.servers.values():
+        server.rps = 20.0 if is_overloaded else 0.0
+        server.cpu = 0.5 if is_overloaded else 0.0
+
+
+def start_idle_service(world):
+    """Return a controller that has adopted the HPA, and has never raised its minimum."""
+    create_hpa(world, "helm")
+    scaling = SCALING | {"steps": {"every": "0s", "lowerEvery": "15s"}}
+    world.write_chat_policy(slo={"latency": "1ms"}, scaling=scaling, concurrency=None)
+    set_load(world, is_overloaded=False)
+    world.run_ticks(1)
+    controller = world.start_controller()
+    assert (world.hpa_bounds()[0], original_minimum(world)) == (OWN_MINIMUM, OWN_MINIMUM)
+    return controller
+
+
+@pytest.mark.slow(except_for=["kubectl-patch"])
+@pytest.mark.parametrize("manager", ["kubectl-patch", "kubectl-edit", "trimtab-user", "helm", "kustomize-controller"])
+def test_only_a_persons_edit_of_the_minimum_needs_no_hand_over(world, manager):
+    is_person = manager not in {"helm", "kustomize-controller"}
+    controller = start_idle_service(world)
+    edit_minimum(world, 3, manager)
+    world.run_ticks(1)
+    assert ("not steered" not in str(controller.last_plan(world.chat)["holds"])) == is_person
+    set_load(world, is_overloaded=True)
+    world.run_ticks(5)
+    assert (world.hpa_bounds()[0] > 3) == is_person
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("edits", [[3], [6, OWN_MINIMUM]], ids=["raised", "raised and put back"])
+def test_an_edited_minimum_is_the_floor_after_load_has_come_and_gone(world, edits):
+    start_idle_service(world)
+    for replicas in edits:
+        edit_minimum(world, replicas)
+        world.run_ticks(2)
+        assert world.hpa_bounds()[0] == replicas
+    floor = edits[-1]
+    set_load(world, is_overloaded=True)
+    world.run_ticks(8)
+    assert world.hpa_bounds()[0] > floor
+    set_load(world, is_overloaded=False)
+    world.run_ticks(48)
+    assert (world.hpa_bounds()[0], original_minimum(world)) == (floor, floor)

@@ -165,6 +165,12 @@ def test_an_inherited_minimum_is_taken_from_another_tool_only_after_a_hand_over(
     assert (raised_minimum(controller.show(fleet(100.0, 0.1, size=8), 2, hpa=held)) is not None) == is_raised
 
 
+def test_an_edited_minimum_rises_with_load_during_a_conflict_about_another_field():
+    controller = Controller(policy(slo=TARGET, scaling=WITHOUT_MINIMUM))
+    held = raised_hpa(3, "kubectl-edit", holder=FieldOwner("kubectl-edit", "maxReplicas", "today", by_hand=True))
+    assert raised_minimum(controller.show(fleet(100.0, 0.1, size=8), 2, hpa=held)) is not None
+
+
 @pytest.mark.parametrize(
     ("slo", "scaling", "expected"),
     [

@@ -10,6 +10,7 @@ from trimtab_controller.decide.replicas.measure.gateway_traffic import reports_o
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.hpa_documents import replica_conflict
 from trimtab_controller.hpa_documents.advice import annotate_command
+from trimtab_controller.hpa_documents.ownership import is_minimum_edited
 from trimtab_controller.hpa_documents.parse import (
     ADOPT,
     MANAGER,
@@ -78,12 +79,12 @@ def is_only_held_by_manager(rules: Scaling, view: ServiceView, *, sampled: bool)
 
 
 def may_take_minimum(view: ServiceView, own_minimum: int) -> bool:
-    """Return whether a held minimum may be raised. One that the policy does not name needs a hand-over first.
+    """Return whether a held minimum may be raised. If the policy omits it, a deployment tool must hand it over.
 
     An HPA can be adopted without its minimum, so only an earlier raise shows that the minimum was handed over.
     """
     stated, hpa = view.policy.spec.scaling, view.hpa
-    if stated is None or hpa is None or not stated.inherits_minimum or hpa.created:
+    if stated is None or hpa is None or not stated.inherits_minimum or hpa.created or is_minimum_edited(hpa):
         return True
     return blocking_owner(hpa, ("minReplicas",)) is None or own_minimum > hpa.spec.min_replicas
 
