@@ -22,6 +22,9 @@ class Timer(Protocol):
 class Clock:
     """The operating system's clock, and the ways to wait on it."""
 
+    is_simulated = False
+    """Whether its time is unrelated to that of real machines, so that a difference is no fault."""
+
     def time(self) -> float:
         """Return the wall-clock time in seconds since the epoch. It may jump in either direction."""
         return time.time()

@@ -24,6 +24,8 @@ TIMEOUT_SECONDS = 60.0
 class SteppedClock(Clock):
     """A clock that stands still during a tick, so that a busy machine cannot make the controller skip policies."""
 
+    is_simulated = True
+
     at = 0.0
 
     def time(self) -> float:

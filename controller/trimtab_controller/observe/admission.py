@@ -16,6 +16,19 @@ MAX_GAUGE_REQUESTS = 1e7
 """The highest concurrency limit that a policy may have. No gateway holds more requests."""
 MAX_CLOCK_LEAD_SECONDS = 60.0
 """Gauges from further in the future count as stale, or one wrong timestamp would keep them in force."""
+KEY_TTL_SECONDS = 86400.0
+"""The TTL that `permits.lua` gives the hash whenever it sets `at`."""
+
+
+def redis_time(values: Sequence[str | None], ttl_ms: int) -> float | None:
+    """Return the time on Redis' clock, which dates the gauges, from what is left of the hash's TTL; None without one.
+
+    Raises:
+        ValueError: `at` is not a plausible number.
+    """
+    if ttl_ms < 0:
+        return None
+    return (parse_number("at", values[FIELDS.index("at")]) - ttl_ms) / 1000.0 + KEY_TTL_SECONDS
 
 
 def parse_admission_counters(values: Sequence[str | None], now: float) -> AdmissionCounters | None:

@@ -13,6 +13,7 @@ from trimtab_common.settings import Settings
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.observe.diagnosis.metrics_diagnoser import MetricsDiagnoser
 from trimtab_controller.observe.prometheus.client import SYSTEM, PrometheusServer
+from trimtab_controller.observe.prometheus.clock_skew import ClockSkew
 from trimtab_controller.observe.prometheus.former_rate import read_former_rates
 from trimtab_controller.observe.prometheus.promql import (
     SignalQuery,
@@ -54,7 +55,7 @@ class MetricsReader:
         for url, server_policies in by_url.items():
             if url not in self._servers:
                 client = PrometheusServer(url, self._settings, self._clock)
-                self._servers[url] = _Server(client, BackgroundCall(SYSTEM, self._clock))
+                self._servers[url] = _Server(client, BackgroundCall(SYSTEM, self._clock), ClockSkew(client))
             server = self._servers[url]
             server.call.start(partial(server.read, server_policies, at, deadline))
         for url, server_policies in by_url.items():
@@ -74,7 +75,8 @@ class MetricsReader:
     def read_former_rates(self, policy: LoadPolicy, at: float, deadline: Deadline) -> Mapping[str, float] | None:
         """Run `former_rate.read_former_rates` for a policy that has just been read."""
         server = self._servers[self._url_of(policy)]
-        return read_former_rates(server.client, policy, server.signals.scrape_profile(policy.key), at, deadline)
+        scraping = server.signals.scrape_profile(policy.key)
+        return read_former_rates(server.client, policy, scraping, at - server.skew.seconds, deadline)
 
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
@@ -105,12 +107,25 @@ class _Server:
 
     client: PrometheusServer
     call: BackgroundCall[MetricsResult]
+    skew: ClockSkew
     state: ServerState = field(default_factory=ServerState)
     signals: SignalReader = field(default_factory=SignalReader)
     diagnoser: MetricsDiagnoser = field(default_factory=MetricsDiagnoser)
 
     def read(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> MetricsResult:
-        """Read the policies' signals at Unix time `at`, and then explain any that are missing."""
+        """Read the policies' signals at the controller's Unix time `at`, whatever the server's clock says."""
+        result = self._read_at(policies, at - self.skew.seconds, deadline)
+        if not self.state.unresponsive and self.skew.update(deadline):
+            # What was detected and diagnosed so far rests on queries for the wrong time.
+            self.signals = SignalReader()
+            self.diagnoser = MetricsDiagnoser()
+            result = self._read_at(policies, at - self.skew.seconds, deadline)
+        self.skew.translate_sample_times(result.policies.values())
+        result.problems += self.skew.list_problems()
+        return result
+
+    def _read_at(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> MetricsResult:
+        """Read the policies' signals at the server's Unix time `at`, and then explain any that are missing."""
         metrics = {policy.key: PolicyMetrics() for policy in policies}
         runner = QueryRunner(self.client, at, deadline, metrics, self.state)
         try:

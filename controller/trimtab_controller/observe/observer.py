@@ -53,6 +53,7 @@ from trimtab_controller.observe.external_queue import ExternalQueue
 from trimtab_controller.observe.gateway_signals import with_gateway_signals, with_riders
 from trimtab_controller.observe.kubernetes.discovery import discover_pods
 from trimtab_controller.observe.kubernetes.membership import Membership
+from trimtab_controller.observe.kubernetes.pod_times import PodTimes
 from trimtab_controller.observe.kubernetes.reader import (
     KUBERNETES_OFF_REASON,
     needs_kubernetes,
@@ -111,6 +112,7 @@ class Observer:
         self._bullmq = BullMqReader(settings, redis, clock)
         self._external_queues = (self._bullmq, PlainListReader(settings, redis, clock))
         self.membership = Membership()
+        self._pod_times = PodTimes(is_enabled=not clock.is_simulated)
         self._unavailable = UnavailableServers()
         self.notices: dict[tuple[str, str], str] = {}
         """What limits the choice of servers without being a failure, by policy key or namespace, and by kind."""
@@ -162,6 +164,7 @@ class Observer:
             for policy in policies
         }
         kube_problems += self._add_unlisted_pods(policies, views, evidence, reader_deadline)
+        views = {key: self._pod_times.translate(key, view, at) for key, view in views.items()}
         self.membership.learn_scale_targets(policies, views)
         warnings: list[Problem] = []
         expected: set[Problem] = set()
@@ -186,6 +189,7 @@ class Observer:
         self.metrics.retain_only(kept)
         self._bullmq.retain_only(kept)
         self.membership.retain_only(kept)
+        self._pod_times.retain_only(kept)
         self._unavailable.retain_only(kept)
         retain_only({*kept, *(key.partition("/")[0] for key in kept)}, self.notices)
         self.metric_warnings.retain_only(kept)
@@ -213,7 +217,7 @@ class Observer:
         )
         refreshed = {}
         for policy, service in services:
-            view = views[policy.key]
+            view = self._pod_times.translate(policy.key, views[policy.key], at)
             roster = self.membership.select(policy, view)
             if roster is None or not roster.is_complete:
                 continue

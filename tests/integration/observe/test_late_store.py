@@ -1,4 +1,4 @@
-"""Samples that reach a real Prometheus late, as they do through a collector."""
+"""Samples that reach a real Prometheus late, as they do through a collector, or seem to because a clock is wrong."""
 
 from contextlib import closing
 from itertools import count
@@ -8,7 +8,7 @@ from support.eventually import PATIENCE_SECONDS
 from support.model_servers import counter, histogram
 from support.remote_write import sample, write
 
-from trimtab._clock import SYSTEM_CLOCK
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
@@ -118,6 +118,27 @@ def test_a_lag_above_fresh_for_is_learned_and_a_stop_is_missing_data(observer, d
         (service,) = observe(observer, policies, next(ticks))
     assert service.store_lag_seconds == 90.0
     assert rates(service) == [None] * 4
+
+
+class WrongClock(Clock):
+    def __init__(self, ahead_seconds):
+        self._ahead_seconds = ahead_seconds
+
+    def time(self):
+        return super().time() + self._ahead_seconds
+
+
+@pytest.mark.parametrize(("ahead_seconds", "warning"), [(0, ""), (400, "s ahead of"), (-150, "s behind")])
+def test_a_wrong_clock_is_told_from_a_late_store(url, redis_client, deliver, routed, start, ahead_seconds, warning):
+    name = f"skew{ahead_seconds}"
+    deliver(name, start - 30)
+    settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS)
+    with closing(Observer(settings, kube=None, redis=redis_client, clock=WrongClock(ahead_seconds))) as observer:
+        snapshot = observer.observe([routed(name)], start + ahead_seconds, Deadline.after(PATIENCE_SECONDS))
+    (service,) = snapshot.services.values()
+    assert [warning in problem for problem in snapshot.problems] == [True] * bool(warning)
+    assert service.store_lag_seconds in {30.0, 35.0}  # the skew is known to within the query's duration
+    assert rates(service) == [pytest.approx(RPS)] * 4
 
 
 def test_the_history_ends_where_a_late_store_is_complete(url, deliver, routed):

@@ -291,7 +291,9 @@ def test_ten_policies_of_ten_instances_cost_as_much_as_one(serve, policy):
         answer = reader.read(policies, AT, Deadline.after(PATIENCE_SECONDS))
         counts.append(len(server.requests) - before)
         assert all(len(metrics.names()) == 10 and not metrics.missing for metrics in answer.policies.values())
-    assert counts[0] == counts[1]
+    clock_queries = [path for path, _ in server.requests if "query=time%28%29&" in path]
+    assert len(clock_queries) == 1  # in the first read
+    assert counts[0] - 1 == counts[1]
     reader.close()
 
 

@@ -219,6 +219,19 @@ class PrometheusServer:
 
         return self._evaluate(query_once, seconds)
 
+    def current_time(self, deadline: Deadline) -> float:
+        """Return the Unix time on the server's clock, at which it evaluates a query that names no time."""
+
+        def query_once(options: Mapping[str, str], timeout: float) -> QueryResult[Labels]:
+            """Send the query once, with the given extra parameters and timeout."""
+            result = self._client.custom_query("time()", dict(options), timeout)
+            return self._parse_instant_result(lambda labels: labels, result, self._document())
+
+        series = self._evaluate(query_once, deadline.cap(self.timeout_seconds)).series
+        if len(series) != 1 or series[0].labels or not math.isfinite(series[0].value):
+            raise self._error(Rejected, "the answer to time() is not a time")
+        return series[0].value
+
     def range(
         self, query: str, since: float, until: float, step: float, deadline: Deadline
     ) -> tuple[tuple[float, float], ...]:
