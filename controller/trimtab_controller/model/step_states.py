@@ -13,7 +13,8 @@ class SilenceState:
         answered_at: when one of the added replicas first answered a scrape.
         unanswered_steps: how many steps in a row have followed another without such an answer.
         replicas_before: the fleet's size before the first step.
-        earlier_pods: the pods that existed before this step. All others count as added.
+        earlier_pods: the pods that had served before this step. All others count as added.
+        are_added_underused: whether those were last seen to finish clearly less than a replica can.
     """
 
     at: float
@@ -23,6 +24,7 @@ class SilenceState:
     unanswered_steps: int = 0
     replicas_before: int = 0
     earlier_pods: tuple[str, ...] = ()
+    are_added_underused: bool = False
 
 
 class WorkerPlace(StrEnum):

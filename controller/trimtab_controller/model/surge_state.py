@@ -1,6 +1,6 @@
-"""The state of the scaling rule that reads a surge from the servers' latency."""
+"""The servers' totals of finished requests, and the surge that the slope of their latency shows."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
 
@@ -20,29 +20,26 @@ class ReadyReplicas(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Surge:
-    """A load that has overrun the fleet.
+class TotalsHistory:
+    """The recent scrapes of each server, and the recent changes in the number of ready replicas, oldest first."""
 
-    Args:
-        arriving_rps: the fleet's arrivals.
-        full_rps: the most that one replica with a backlog has finished.
-        slope: the seconds by which the latency of those replicas grew in a second.
-    """
-
-    arriving_rps: float
-    full_rps: float
-    slope: float
+    scrapes: dict[str, tuple[ScrapeTotals, ...]]
+    fleet: tuple[ReadyReplicas, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class SurgeState:
-    """The recent scrapes and fleet sizes, oldest first, and the surge that they show.
+    """A load that has overrun the fleet, as last seen at `seen_at`.
 
     Args:
-        seen_at: when a surge was last seen.
+        arriving_rps: the fleet's arrivals.
+        full_rps: the most that one replica has finished while its backlog grew.
+        slope: the seconds by which the latency of the late replicas grew in a second.
+        is_over: whether its replicas may go.
     """
 
-    scrapes: dict[str, tuple[ScrapeTotals, ...]] = field(default_factory=dict)
-    fleet: tuple[ReadyReplicas, ...] = ()
-    surge: Surge | None = None
-    seen_at: float | None = None
+    seen_at: float
+    arriving_rps: float
+    full_rps: float
+    slope: float
+    is_over: bool = False

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from lab.models.servers.profile import ServerProfile
 from lab.models.servers.server import Request
+from lab.simulations.scaling.crossed.judge import SHORT_UTILISATION, STUCK_SECONDS
 from lab.simulations.scaling.init_policy import TrimtabFromInit
 from lab.simulations.scaling.profiles import WORK_UNITS, gpu_web_server
 from lab.simulations.scaling.scene import Load, Mix, Result, Scene, ramp, tick_times
@@ -41,7 +42,7 @@ class Outcome(NamedTuple):
     """A scene's figures from its event on. The peak and the hours are relative to the need.
 
     Args:
-        is_stuck: whether the fleet ends below its need, while its clients are late.
+        is_stuck: whether the fleet ends too small, after six late minutes without growth.
         replicas: at the end of each minute.
     """
 
@@ -78,7 +79,8 @@ def play(step: StepScene, trace: Callable[[str], None] | None = None) -> Outcome
         if trace is not None and controller.plan is not None:
             open_requests = [pod.server.in_flight for pod in observation.ready]
             for change in controller.plan.changes:
-                trace(f"{observation.at - EVENT_AT:5.0f} s, open {open_requests}: {change}")
+                move = f"{change.before} -> {change.after}, {change.reason}"
+                trace(f"{observation.at - EVENT_AT:5.0f} s, open {open_requests}: {move}")
         return hpa_inputs
 
     result = scene.run(scale, requests=_draw_requests(step, scene), service=StepService(step, scene))
@@ -90,6 +92,7 @@ def _judge(step: StepScene, result: Result) -> Outcome:
         after.violations - before.violations > ALLOWED_VIOLATION_RATIO * (after.requests - before.requests)
         for before, after in pairwise(result.totals[::TICKS_PER_MINUTE])
     ]
+    replicas = result.replicas[TICKS_PER_MINUTE - 1 :: TICKS_PER_MINUTE]
     return Outcome(
         step.seed,
         step.labels,
@@ -97,9 +100,15 @@ def _judge(step: StepScene, result: Result) -> Outcome:
         late_minutes=sum(late_minutes),
         peak=max(result.replicas) / step.need,
         hours=fmean(result.replicas) / step.need,
-        is_stuck=late_minutes[-1] and result.replicas[-1] < step.need,
-        replicas=result.replicas[TICKS_PER_MINUTE - 1 :: TICKS_PER_MINUTE],
+        is_stuck=_is_stuck(step, late_minutes, replicas),
+        replicas=replicas,
     )
+
+
+def _is_stuck(step: StepScene, late_minutes: list[bool], replicas: list[int]) -> bool:
+    minutes = round(STUCK_SECONDS / 60.0)
+    is_too_small = SHORT_UTILISATION * replicas[-1] < step.busy_replicas(SCENE_SECONDS)
+    return is_too_small and all(late_minutes[-minutes:]) and replicas[-1] <= replicas[-minutes - 1]
 
 
 def _build_scene(step: StepScene) -> Scene:

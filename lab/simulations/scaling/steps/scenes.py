@@ -80,7 +80,7 @@ class StepScene:
         speed = "fast" if self.request_seconds < 0.3 else "medium" if self.request_seconds < 2.0 else "slow"
         startup = "quick-start" if self.startup_seconds < 60.0 else "slow-start"
         scrapes = f"scrape-{self.scrape_seconds:.0f}"
-        return (self.event, self.server, self.clients, self.balancer, speed, scrapes, startup)
+        return (self.event.value, self.server.value, self.clients.value, self.balancer, speed, scrapes, startup)
 
     @property
     def need(self) -> int:

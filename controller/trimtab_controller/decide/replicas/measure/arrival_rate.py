@@ -97,6 +97,12 @@ def arrival_rps(state: ArrivalsState) -> float:
     return max(end_total - start_total, 0.0) / max(end_at - start_at, RATE_WINDOW_SECONDS)
 
 
+def with_rate(state: ArrivalsState, rps: float) -> ArrivalsState:
+    """Return the state as if requests had arrived at this rate for as long as a mean covers."""
+    seconds = max(ENOUGH_REQUESTS / max(rps, ENOUGH_REQUESTS / MAX_AVERAGING_SECONDS), RATE_WINDOW_SECONDS)
+    return replace(state, totals=((state.at - seconds, state.total - seconds * rps), (state.at, state.total)))
+
+
 def record_work(state: ArrivalsState, request_cost: float) -> ArrivalsState:
     """Append the arriving work to the history, once a minute."""
     history = state.rate_history

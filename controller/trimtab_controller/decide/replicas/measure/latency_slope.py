@@ -8,7 +8,7 @@ The totals of two scrapes therefore tell when the mean request between them arri
 That rate is as old as the latency. It is the server's share of the load in the fleet that was ready at that time.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from math import fsum, inf, sqrt
 from typing import NamedTuple
@@ -18,7 +18,7 @@ from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.replicas.measure.arrival_rate import ENOUGH_REQUESTS
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.sample import Fresh
-from trimtab_controller.model.surge_state import ReadyReplicas, ScrapeTotals
+from trimtab_controller.model.surge_state import ReadyReplicas, ScrapeTotals, TotalsHistory
 
 MIN_SCRAPES = 3
 """These give two mean requests, and so one slope."""
@@ -58,40 +58,42 @@ class _MeanRequest(NamedTuple):
         return self.ended_at - self.seconds
 
 
-def record_scrapes(
-    view: ServiceView, before: Mapping[str, tuple[ScrapeTotals, ...]]
-) -> dict[str, tuple[ScrapeTotals, ...]]:
-    """Return the recent totals of each server that reports them, oldest first."""
-    return {
-        member.name: _add_scrape(view, before.get(member.name, ()), latest)
+def record_totals(view: ServiceView, before: TotalsHistory | None) -> TotalsHistory | None:
+    """Return the history with this tick's scrapes and ready replicas; None until a server reports its totals."""
+    earlier = before or TotalsHistory({}, ())
+    scrapes = {
+        member.name: _add_scrape(view, earlier.scrapes.get(member.name, ()), latest)
         for member in view.serving
         if (latest := _read_totals(view, member)) is not None
     }
+    return TotalsHistory(scrapes, _add_fleet(view, earlier.fleet)) if scrapes or before else None
 
 
-def record_fleet(view: ServiceView, before: tuple[ReadyReplicas, ...]) -> tuple[ReadyReplicas, ...]:
-    """Return the recent changes in the number of ready replicas, oldest first, on the controller's clock."""
-    if not before or before[-1].replicas != len(view.serving):
-        since = view.now - view.policy.spec.interval / 2.0  # it changed at some time after the last tick
-        before = (*before, ReadyReplicas(since, len(view.serving)))
-    has_expired = len(before) > 1 and before[1].since < view.now - FLEET_HISTORY_SECONDS
-    return before[1:] if has_expired else before
+def recent_throughput(history: TotalsHistory | None, members: Iterable[Member]) -> float | None:
+    """Return what one of these servers has lately finished per second, plus a standard error; None if that is unknown.
+
+    Unlike a rate from Prometheus, it is right from a server's second scrape on.
+    """
+    scrapes = () if history is None else (history.scrapes.get(member.name, ()) for member in members)
+    spans = [(totals[0], totals[-1]) for totals in scrapes if len(totals) > 1]
+    if not spans:
+        return None
+    requests = fsum(last.finished - first.finished for first, last in spans)
+    return (requests + sqrt(requests)) / fsum(last.at - first.at for first, last in spans)
 
 
-def read_slope(
-    scrapes: Mapping[str, tuple[ScrapeTotals, ...]], fleet: Sequence[ReadyReplicas], target_seconds: float
-) -> SlopeReading | None:
+def read_slope(history: TotalsHistory, target_seconds: float) -> SlopeReading | None:
     """Return the reading of the servers whose mean latency exceeds the target; None if there is no such server."""
     spans = [
-        (_mean_request(*totals[:2]), last)
-        for totals in scrapes.values()
-        if len(totals) >= MIN_SCRAPES and (last := _mean_request(*totals[-2:])).seconds > target_seconds
+        _compare_halves(totals)
+        for totals in history.scrapes.values()
+        if len(totals) >= MIN_SCRAPES and _mean_request(*totals[-2:]).seconds > target_seconds
     ]
     if not spans:
         return None
     requests = fsum(last.number - first.number for first, last in spans)
     serving_seconds = fsum(last.ended_at - first.ended_at for first, last in spans)
-    arriving_seconds = fsum(_share_of_time(fleet, first.arrived_at, last.arrived_at) for first, last in spans)
+    arriving_seconds = fsum(_share_of_time(history.fleet, first.arrived_at, last.arrived_at) for first, last in spans)
     shortest_seconds = serving_seconds / (MAX_OVERRUN * len(spans))
     return SlopeReading(
         servers=len(spans),
@@ -130,6 +132,21 @@ def _add_scrape(view: ServiceView, totals: tuple[ScrapeTotals, ...], latest: Scr
             break
         totals = totals[1:]
     return totals
+
+
+def _compare_halves(totals: Sequence[ScrapeTotals]) -> tuple[_MeanRequest, _MeanRequest]:
+    """Return the mean request of the earlier scrapes, and that of the later ones."""
+    middle = totals[len(totals) // 2]
+    return _mean_request(totals[0], middle), _mean_request(middle, totals[-1])
+
+
+def _add_fleet(view: ServiceView, fleet: tuple[ReadyReplicas, ...]) -> tuple[ReadyReplicas, ...]:
+    """Note a change in the number of ready replicas. The pods' own times would come from another clock."""
+    if not fleet or fleet[-1].replicas != len(view.serving):
+        since = view.now - view.policy.spec.interval / 2.0  # it changed at some time after the last tick
+        fleet = (*fleet, ReadyReplicas(since, len(view.serving)))
+    has_expired = len(fleet) > 1 and fleet[1].since < view.now - FLEET_HISTORY_SECONDS
+    return fleet[1:] if has_expired else fleet
 
 
 def _mean_request(before: ScrapeTotals, after: ScrapeTotals) -> _MeanRequest:

@@ -110,6 +110,12 @@ def planned_work(state: CapacityState) -> float:
     return min(state.capacity, BACKOFF_FACTOR * trial.overload if trial.has_failed else trial.target)
 
 
+def proven_work(state: CapacityState) -> float:
+    """Return the work that a replica has finished, or what it finishes with one request at a time if that is more."""
+    one_at_a_time = 1.0 / state.fastest_seconds if state.fastest_seconds else 0.0
+    return max(state.highest_served, state.sustained, one_at_a_time)
+
+
 def _new_trial(state: CapacityState, observed: Observation, peak: float) -> Trial:
     """Return the trial for a new violation. It repeats the last one, unless requests have stayed slower since."""
     if _has_recovered_lately(state):

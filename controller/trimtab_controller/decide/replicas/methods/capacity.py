@@ -60,7 +60,7 @@ class ByCapacity:
         unused = why_new_replicas_are_unused(view, state.missed_requests)
         # These floors stand in for a demand that the servers' metrics cannot show, so pressure adds no steps to them.
         stand_in = highest_floor((overload_floor(view), silence_floor(tick, state.silence), surge_floor(state.surge)))
-        is_urgent = has_recent_surge(view, state.surge)
+        is_urgent = has_recent_surge(state.surge)
         has_stand_in = stand_in is not None or is_urgent
         floors = _compute_floors(tick, state, demand, pressure, stand_in=stand_in, unused=unused)
         # With data missing, the trial's floor may be too low, so a fleet that also looks saturated gets its steps.

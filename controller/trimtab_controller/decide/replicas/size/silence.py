@@ -2,6 +2,9 @@
 
 An overload and a network fault look alike until a new replica answers: only in an overload do the older ones stay
 silent. A new replica may also be flooded before its first scrape, so two steps follow without an answer.
+
+An answer confirms nothing if the new replicas finish little. Either they have room, so that the older ones drain, or a
+shared dependency slows them all.
 """
 
 from dataclasses import replace
@@ -9,7 +12,9 @@ from math import inf
 
 from trimtab_common.policy.scrape_defaults import SCRAPES_PER_WINDOW
 from trimtab_controller.decide.instances import Member
-from trimtab_controller.decide.replicas.measure.trial import BACKOFF_FACTOR
+from trimtab_controller.decide.replicas.measure.latency_slope import recent_throughput
+from trimtab_controller.decide.replicas.measure.replica_capacity import proven_work
+from trimtab_controller.decide.replicas.measure.trial import BACKOFF_FACTOR, CLEAR_CHANGE
 from trimtab_controller.decide.replicas.size.floor import Floor, Tick
 from trimtab_controller.decide.socket_wait import has_answered, is_known_to_block, is_silent
 from trimtab_controller.decide.view import ServiceView
@@ -42,10 +47,15 @@ def track_silence(tick: Tick, state: SilenceState | None) -> SilenceState | None
     added = [member for member in view.serving if _pod_id(member) not in state.earlier_pods]
     if state.answered_at is None and any(map(has_answered, added)):
         state = replace(state, answered_at=view.now)
+    state = _judge_added_replicas(tick, state, added)
     # After a network fault, the older servers answer within one scrape interval too.
     scrape_seconds = view.policy.spec.signals.window / SCRAPES_PER_WINDOW
     has_waited = state.answered_at is not None and view.now - state.answered_at > scrape_seconds
-    is_confirmed = has_waited and not any(has_answered(member) for member in silent if member not in added)
+    is_confirmed = (
+        has_waited
+        and not state.are_added_underused
+        and not any(has_answered(member) for member in silent if member not in added)
+    )
     wait_seconds = min(UNANSWERED_WAITS_SECONDS[state.unanswered_steps :], default=inf)
     is_overdue = (bool(added) or len(view.serving) >= state.replicas) and view.now - state.at > wait_seconds
     if not (is_confirmed or is_overdue):
@@ -58,6 +68,15 @@ def track_silence(tick: Tick, state: SilenceState | None) -> SilenceState | None
         unanswered_steps=0 if is_confirmed else state.unanswered_steps + 1,
         earlier_pods=pods,
     )
+
+
+def _judge_added_replicas(tick: Tick, state: SilenceState, added: list[Member]) -> SilenceState:
+    """Note whether the added replicas finish clearly less than a replica can. The verdict outlasts their answers."""
+    model = tick.model
+    rps = recent_throughput(model.totals, added)
+    if rps is None or model.capacity is None:
+        return state
+    return replace(state, are_added_underused=model.request_cost * rps < CLEAR_CHANGE * proven_work(model.capacity))
 
 
 def silence_floor(tick: Tick, state: SilenceState | None) -> Floor | None:

@@ -15,11 +15,11 @@ from statistics import fmean
 from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps
 from trimtab_controller.decide.replicas.measure.fleet_load import has_full_window, mean_response_seconds
 from trimtab_controller.decide.replicas.measure.load import settling_seconds
+from trimtab_controller.decide.replicas.measure.replica_capacity import proven_work
 from trimtab_controller.decide.replicas.measure.trial import CLEAR_CHANGE
 from trimtab_controller.decide.replicas.size.floor import Floor, Tick, has_risen_with_replicas
 from trimtab_controller.decide.socket_wait import is_silent
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import CapacityState
 from trimtab_controller.model.step_states import SlowdownState
 
 FIRST_STEP_SHARE = 0.5
@@ -35,7 +35,7 @@ def track_slowdown(tick: Tick, state: SlowdownState | None) -> SlowdownState | N
     view, load, model = tick.view, tick.load, tick.model
     if not load.is_behind or model.capacity is None or view.policy.spec.is_llm:
         return None if state is None or view.now - state.seen_at > MEMORY_SECONDS else state
-    state = state or SlowdownState(view.now, view.now, _proven_work(model.capacity))
+    state = state or SlowdownState(view.now, view.now, proven_work(model.capacity))
     is_new = view.now - state.seen_at > settling_seconds(view)
     state = replace(state, since=view.now if is_new else state.since, seen_at=view.now)
     settled = [member for member in view.serving if has_full_window(view, member) and not is_silent(member)]
@@ -74,9 +74,3 @@ def slowdown_ceiling(tick: Tick, state: SlowdownState | None) -> Floor | None:
     if state.retry_at is None:
         return Floor(replicas, Code.TryingAfterSlowdown(replicas=replicas))
     return Floor(replicas, Code.ThroughputDoesNotRise(replicas=len(view.serving), before=state.replicas))
-
-
-def _proven_work(capacity: CapacityState) -> float:
-    """Return the work that a replica has finished, or what it finishes with one request at a time if that is more."""
-    one_at_a_time = 1.0 / capacity.fastest_seconds if capacity.fastest_seconds else 0.0
-    return max(capacity.highest_served, capacity.sustained, one_at_a_time)

@@ -5,16 +5,11 @@ jumps also reads as a rise, so a surge begins only if those servers finish at le
 """
 
 from dataclasses import replace
-from math import ceil
+from math import ceil, inf
 from statistics import fmean
 
 from trimtab_controller.decide.replicas.measure.fleet_load import has_full_window
-from trimtab_controller.decide.replicas.measure.latency_slope import (
-    SlopeReading,
-    read_slope,
-    record_fleet,
-    record_scrapes,
-)
+from trimtab_controller.decide.replicas.measure.latency_slope import SlopeReading, read_slope
 from trimtab_controller.decide.replicas.measure.load import settling_seconds
 from trimtab_controller.decide.replicas.measure.trial import CLEAR_CHANGE
 from trimtab_controller.decide.replicas.size.demand import STABILIZATION_SECONDS
@@ -23,30 +18,29 @@ from trimtab_controller.decide.replicas.size.overload import UTILISATION_TARGET
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import SurgeCalculation
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.surge_state import Surge, SurgeState
+from trimtab_controller.model.surge_state import SurgeState
 
-DRAINING_UTILISATION = 0.6
+DRAINING_UTILISATION = 2 / 3
 """The share of a full replica's throughput that is planned with. Higher lowers the peak, but drains more slowly."""
 CLEAR_RISE = 1.2
 """A surge exceeds the highest load within the SLO by this factor, beyond two standard errors. Lower reacts to noise."""
 
 
 def track_surge(tick: Tick, before: SurgeState | None) -> SurgeState | None:
-    """Read the new scrapes, and begin, continue or end a surge. Return None unless servers report their totals."""
-    view = tick.view
-    scrapes = record_scrapes(view, {} if before is None else before.scrapes)
-    if before is None and not scrapes:
-        return None
-    before = before or SurgeState()
-    state = replace(before, scrapes=scrapes, fleet=record_fleet(view, before.fleet))
-    reading = read_slope(scrapes, state.fleet, view.policy.spec.slo.latency)
-    if reading is None:  # the rates still cover the backlog
-        return state if _was_seen_within(view, state, settling_seconds(view)) else replace(state, surge=None)
-    surge = _begin(tick, reading) if before.surge is None else _continue(view, before.surge, reading)
-    return replace(state, surge=surge, seen_at=before.seen_at if surge is None else view.now)
+    """Begin, continue or end a surge. One that is over is remembered while its spare replicas leave."""
+    view, history = tick.view, tick.model.totals
+    reading = None if history is None else read_slope(history, view.policy.spec.slo.latency)
+    if before is None:
+        return reading and _begin(tick, reading)
+    seconds = view.now - before.seen_at
+    if before.is_over:
+        return (reading and _begin(tick, reading)) or (before if seconds < STABILIZATION_SECONDS else None)
+    if reading is None:  # for a while, the rates still cover the backlog
+        return replace(before, is_over=seconds >= settling_seconds(view))
+    return replace(before, is_over=True) if _has_other_cause(view, before, reading) else _update(view, before, reading)
 
 
-def _begin(tick: Tick, reading: SlopeReading) -> Surge | None:
+def _begin(tick: Tick, reading: SlopeReading) -> SurgeState | None:
     """Return a surge if half of the replicas are late because clearly more arrives than they have ever served."""
     capacity, request_cost = tick.model.capacity, tick.model.request_cost
     replicas = len(tick.view.serving)
@@ -57,55 +51,62 @@ def _begin(tick: Tick, reading: SlopeReading) -> Surge | None:
     if not has_risen or reading.served_rps < proven_rps:
         return None
     full_rps = max(reading.served_rps, capacity.capacity / request_cost)
-    return Surge(reading.arriving_rps * (1.0 - reading.error), full_rps, reading.slope)
+    return SurgeState(tick.view.now, reading.arriving_rps * (1.0 - reading.error), full_rps, reading.slope)
 
 
-def _continue(view: ServiceView, before: Surge, reading: SlopeReading) -> Surge | None:
-    """Return the surge with the new reading, or None if all its replicas serve, and the late ones are not full."""
-    full_rps = max(before.full_rps, reading.served_rps)
-    settled = [member.facts for member in view.serving if has_full_window(view, member)]
-    have_all_settled = len(settled) >= max(_replicas_for(before), len(view.fleet))
-    if have_all_settled and reading.served_rps * (1.0 + reading.error) < CLEAR_CHANGE * full_rps:
-        return None
-    arriving_rps = reading.arriving_rps * (1.0 - reading.error)
-    # A replica without a backlog finishes what arrives now, whereas the slope is as old as the latency.
-    target_seconds = view.policy.spec.slo.latency
-    if punctual_rps := [facts.served for facts in settled if 0.0 < (facts.latency or 0.0) <= target_seconds]:
-        arriving_rps = min(arriving_rps, len(view.serving) * fmean(punctual_rps))
-    return Surge(arriving_rps, full_rps, reading.slope)
+def _has_other_cause(view: ServiceView, surge: SurgeState, reading: SlopeReading) -> bool:
+    """Return whether all the surge's replicas serve, and half of them are still late although they are not full."""
+    settled = sum(has_full_window(view, member) for member in view.serving)
+    if settled < max(_replicas_for(surge), len(view.fleet)) or 2 * reading.servers < settled:
+        return False
+    return reading.served_rps * (1.0 + reading.error) < CLEAR_CHANGE * surge.full_rps
+
+
+def _update(view: ServiceView, before: SurgeState, reading: SlopeReading) -> SurgeState:
+    """Return the surge with a new reading, which is as old as the latency, so that punctual replicas overrule it."""
+    arriving_rps = min(reading.arriving_rps * (1.0 - reading.error), _punctual_arrivals(view))
+    # At the end of a backlog, the requests that share a device finish together, faster than it can go on.
+    full_rps = max(before.full_rps, reading.served_rps) if reading.slope > 0.0 else before.full_rps
+    return SurgeState(view.now, arriving_rps, full_rps, reading.slope)
+
+
+def _punctual_arrivals(view: ServiceView) -> float:
+    """Return the fleet's arrivals if each replica gets what those without a backlog finish; infinite without any."""
+    settled = (member.facts for member in view.serving if has_full_window(view, member))
+    rates = [facts.served for facts in settled if 0.0 < (facts.latency or 0.0) <= view.policy.spec.slo.latency]
+    return len(view.serving) * fmean(rates) if rates else inf
 
 
 def surge_floor(state: SurgeState | None) -> Floor | None:
     """Return the replicas that carry the arrivals, and let the older ones drain their backlogs."""
-    if state is None or (surge := state.surge) is None:
+    if state is None or state.is_over:
         return None
-    replicas = _replicas_for(surge)
-    return Floor(replicas, Code.Surge(rate=surge.arriving_rps, serves=surge.full_rps, needed=replicas))
+    replicas = _replicas_for(state)
+    return Floor(replicas, Code.Surge(rate=state.arriving_rps, serves=state.full_rps, needed=replicas))
 
 
 def describe_surge(state: SurgeState | None) -> SurgeCalculation | None:
     """Return how the slope becomes replicas, or None without a surge."""
-    if state is None or (surge := state.surge) is None:
+    if state is None or state.is_over:
         return None
     margin = 1.0 / DRAINING_UTILISATION
-    return SurgeCalculation("requests/s", surge.arriving_rps, margin, surge.full_rps, _replicas_for(surge), surge.slope)
+    return SurgeCalculation("requests/s", state.arriving_rps, margin, state.full_rps, _replicas_for(state), state.slope)
 
 
 def capacity_during_surge(tick: Tick, state: SurgeState | None) -> float | None:
     """Return the capacity that the full replicas show. The backlog explains the violation, so no trial has to."""
-    if state is None or state.surge is None:
-        return None
-    return UTILISATION_TARGET * tick.model.request_cost * state.surge.full_rps
+    return None if state is None or state.is_over else UTILISATION_TARGET * tick.model.request_cost * state.full_rps
 
 
-def has_recent_surge(view: ServiceView, state: SurgeState | None) -> bool:
+def arrivals_during_surge(tick: Tick, state: SurgeState | None) -> float | None:
+    """Return the arrival rate to remember. The servers also finish their backlog, which does not arrive again."""
+    return None if state is None or state.is_over else min(tick.load.served_rps, _punctual_arrivals(tick.view))
+
+
+def has_recent_surge(state: SurgeState | None) -> bool:
     """Return whether a surge is under way, or so recent that its spare replicas may go as quickly as they came."""
-    return state is not None and _was_seen_within(view, state, STABILIZATION_SECONDS)
+    return state is not None
 
 
-def _was_seen_within(view: ServiceView, state: SurgeState, seconds: float) -> bool:
-    return state.seen_at is not None and view.now - state.seen_at < seconds
-
-
-def _replicas_for(surge: Surge) -> int:
+def _replicas_for(surge: SurgeState) -> int:
     return max(ceil(surge.arriving_rps / (DRAINING_UTILISATION * surge.full_rps)), 1)
