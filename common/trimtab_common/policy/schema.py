@@ -374,7 +374,7 @@ class Spec(Section):
     @property
     def reads_totals(self) -> bool:
         """Whether `finished` and `latencySum` are read. They must count the same requests as `rate` and `latency`."""
-        if not self.follows_demand or not self.measured_signals >= {Signal.RATE, *TOTAL_SIGNALS}:
+        if self.is_llm or not self.follows_demand or not self.measured_signals >= {Signal.RATE, *TOTAL_SIGNALS}:
             return False
         if self.signals.custom().keys() >= TOTAL_SIGNALS:
             return True

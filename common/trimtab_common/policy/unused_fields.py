@@ -21,7 +21,9 @@ type Finding = tuple[Path, str]
 
 _IGNORES_WEIGHTS = "cache-aware routing does not use the weights; remove it, or set `routing.prefixAware: false`"
 _LLM_ROUTING = "the `routing` of an LLM"
-_TOTALS = "`scaling.demand`, a `rate`, and your own queries for both `finished` and `latencySum`"
+_TOTALS = (
+    "`scaling.demand`, a server that is not an LLM, a `rate`, and your own queries for both `finished` and `latencySum`"
+)
 _SOCKET_WAIT = "`signals.scrapeWait`, and a server that has a latency, is not an LLM and has no `queue`"
 
 
@@ -88,7 +90,7 @@ def _missing_for_socket_wait(spec: Spec, signal: Signal) -> str | None:
 
 def _missing_for_totals(spec: Spec, signal: Signal) -> str | None:
     """Return what else is needed to read the latency's slope, if the signal is a part of that."""
-    return _TOTALS if signal in TOTAL_SIGNALS and not spec.reads_totals else None
+    return _TOTALS if signal in {*TOTAL_SIGNALS, Signal.SCRAPE_DURATION} and not spec.reads_totals else None
 
 
 def _missing_for_rejections(spec: Spec, signal: Signal) -> str | None:

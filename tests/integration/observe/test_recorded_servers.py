@@ -22,7 +22,7 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.settings import Settings
 from trimtab_common.signals import TOTAL_SIGNALS, Signal
-from trimtab_controller.decide.replicas.measure.latency_slope import read_slope, record_fleet, record_scrapes
+from trimtab_controller.decide.replicas.measure.latency_slope import read_slope, record_totals
 from trimtab_controller.decide.replicas.measure.load import measure_load
 from trimtab_controller.decide.socket_wait import is_silent, warn_scrape_timeouts
 from trimtab_controller.decide.view import build_view
@@ -230,13 +230,16 @@ def test_a_server_whose_page_waits_for_a_thread_falls_silent_and_causes_a_warnin
     assert "async def metrics" in warn_scrape_timeouts(view.policy, view.service.instances)
 
 
-def test_the_slope_shows_the_arrivals_until_the_threads_are_taken(view_of):
+@pytest.mark.parametrize(
+    "scrapes", [pytest.param((65, 60, 55), id="free threads"), pytest.param((60, 55, 50), id="a scrape waits 3 s")]
+)
+def test_the_slope_shows_the_arrivals_until_the_scrapes_time_out(view_of, scrapes):
     load = SERVERS["fastapi-threaded"].loads[State.FULL]
-    scrapes = {}
-    for seconds_before in (65, 60, 55):  # the last scrapes with fewer than 40 open requests
+    totals = None
+    for seconds_before in scrapes:
         view = view_of("fastapi-threaded", State.FULL, seconds_before=seconds_before)
-        scrapes = record_scrapes(view, scrapes)
-    reading = read_slope(scrapes, record_fleet(view, ()), target_seconds=1.0)
+        totals = record_totals(view, totals)
+    reading = read_slope(totals, target_seconds=1.0)
     assert reading.served_rps == pytest.approx(4.0, rel=0.05)
     assert reading.arriving_rps == pytest.approx(load.clients / load.period_seconds, rel=0.05)
     assert warn_scrape_timeouts(view.policy, view.service.instances) is None

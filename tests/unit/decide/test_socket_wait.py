@@ -1,5 +1,7 @@
 """The wait in a server's socket, as Prometheus' scrapes show it."""
 
+from dataclasses import replace
+
 import pytest
 from support.decide.decide_world import (
     NOTHING,
@@ -118,6 +120,15 @@ def added(first, end, created_at, *, answers=False):
     return pods[first:]
 
 
+def finishing(rps):
+    """Return three ticks in which four replicas stay silent, and two added ones finish this much."""
+    totals = [{Signal.FINISHED: 15.0 * tick * rps, Signal.LATENCY_SUM: 15.0 * tick} for tick in range(3)]
+    pods = added(4, 6, 1165.0, answers=True)
+    return [
+        (silent() + [replace(pod, optional_signals=pod.optional_signals | each) for pod in pods], 1) for each in totals
+    ]
+
+
 ONSET = [(fleet(), 9), (silent(), 2)]
 """It ends at 1165, with a step to six replicas."""
 SECOND_STEP = [*ONSET, (silent() + added(4, 6, 1165.0), 23)]
@@ -136,6 +147,16 @@ THIRD_STEP = [*SECOND_STEP, (silent(6) + added(6, 12, 1510.0), 67)]
         "all, and then half": ([*ONSET, (silent(2) + fleet()[2:], 1)], 6),
         "one server": ([(fleet(), 9), (silent(1) + fleet()[1:], 1)], 4),
         "new replicas answer, and old ones do not": ([*ONSET, (silent() + added(4, 6, 1165.0, answers=True), 3)], 10),
+        "new ones were created before the step, by their clock": (
+            [*ONSET, (silent() + added(4, 6, 1000.0, answers=True), 3)],
+            10,
+        ),
+        "new replicas finish as much as a replica can": ([*ONSET, *finishing(2.0)], 10),
+        "new replicas finish little": ([*ONSET, *finishing(0.5)], 6),
+        "they finish little, and then fall silent too": (
+            [*ONSET, *finishing(0.5), (silent() + fleet(10.0, count=6, success=0.25)[4:], 2)],
+            6,
+        ),
         "old ones may not have been scraped yet": ([*ONSET, (silent() + added(4, 6, 1165.0, answers=True), 2)], 6),
         "no answer for five minutes": ([*ONSET, (silent() + added(4, 6, 1165.0), 20)], 6),
         "no answer for six minutes": (SECOND_STEP, 12),

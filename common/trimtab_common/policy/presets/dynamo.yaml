@@ -42,7 +42,3 @@ queries:
     sum by ($by) (rate(dynamo_component_request_duration_seconds_sum{$selector,dynamo_endpoint="generate"}[$window])) > 0
     or sum by ($by) (dynamo_component_inflight_requests{$selector,dynamo_endpoint="generate"})
     or sum by ($by) (dynamo_component_concurrent_requests{$selector,dynamo_endpoint="generate"})
-  finished: |-
-    sum by ($by) (dynamo_component_request_duration_seconds_count{$selector,dynamo_endpoint="generate"})
-  latencySum: |-
-    sum by ($by) (dynamo_component_request_duration_seconds_sum{$selector,dynamo_endpoint="generate"})

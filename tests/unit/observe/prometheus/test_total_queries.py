@@ -9,6 +9,7 @@ from trimtab_controller.observe.prometheus.promql import optional_queries_for
 OWN = {"query": "sum by ($by) (own{$selector})"}
 SCALING = {"scaleTargetRef": {"name": "svc"}, "minReplicas": 1, "demand": {}}
 WITHOUT_TOTALS = {
+    "dynamo": "the latency of an LLM follows the length of its answers",
     "ray-serve": "its latency sum adds the midpoints of buckets, so it rises in steps",
     "torchserve": "it counts a request on arrival, and its latency at the end",
 }
@@ -42,8 +43,9 @@ def test_the_totals_are_both_the_presets_or_both_the_policys(policy, signals, so
     assert [query.preset for query in totals_of(rules)] == sources
 
 
-def test_no_total_is_read_without_scaling_or_for_combined_requests(policy):
-    assert not totals_of(policy(signals={"preset": "dynamo"}, routing={}))
+def test_no_total_is_read_without_scaling_or_for_an_llm_or_for_combined_requests(policy):
+    assert not totals_of(policy(signals={"preset": "fastapi"}, routing={}))
+    assert not totals_of(policy(signals={"preset": "fastapi"}, scaling=SCALING, routing={"prefixAware": True}))
     assert not totals_of(policy(signals={"preset": "fastapi"}, scaling=SCALING, routing={"combine": True}))
 
 

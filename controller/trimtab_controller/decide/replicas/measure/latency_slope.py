@@ -113,7 +113,9 @@ def _read_totals(view: ServiceView, member: Member) -> ScrapeTotals | None:
     rate = member.seen.signal(Signal.RATE)
     if finished is None or seconds is None or not isinstance(rate, Fresh):
         return None
-    return ScrapeTotals(view.service.metrics_at - rate.age_seconds, finished, seconds)
+    # A page that waits for a thread counts the requests that finish meanwhile.
+    delay_seconds = member.seen.optional_signals.get(Signal.SCRAPE_DURATION, 0.0)
+    return ScrapeTotals(view.service.metrics_at - rate.age_seconds + delay_seconds, finished, seconds)
 
 
 def _add_scrape(view: ServiceView, totals: tuple[ScrapeTotals, ...], latest: ScrapeTotals) -> tuple[ScrapeTotals, ...]:
