@@ -279,6 +279,11 @@ class Spec(Section):
         return "signals" in self.model_fields_set
 
     @property
+    def has_only_backlog(self) -> bool:
+        """Whether the `backlog` is all that is known of the load, because neither metrics nor gateways show any."""
+        return self.backlog is not None and not self.has_signals and self.routing is None
+
+    @property
     def queues_at_gateways(self) -> bool:
         """Whether gateways hold requests while these servers are full."""
         return self.admission is not None or self._role is not None
