@@ -1,6 +1,6 @@
 """The base class of all policy sections, and the sections `instances`, `slo` and `concurrency.output`."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Annotated, Literal, Self
 
@@ -132,12 +132,61 @@ class ExternalRedis(Section):
         return self
 
 
-class Backlog(ExternalRedis):
-    """A plain Redis list whose items wait for the service, as with Celery. Trimtab only reads its length."""
+type BacklogKind = Literal["celery", "rq", "dramatiq", "list"]
 
-    list: Annotated[str, Field(min_length=1, max_length=200, pattern=r"^[^\x00-\x1f\x7f]+$")] = Field(
-        description="The list's key, such as `celery`."
-    )
+MAX_BACKLOG_NAMES = 20
+"""The most queues in one `backlog`. Each costs its Redis a few commands in every tick."""
+_KEY_PATTERN = r"^[^\x00-\x1f\x7f]+$"
+_KEY_SCHEMA = {"type": "string", "minLength": 1, "maxLength": 200, "pattern": _KEY_PATTERN}
+KeyText = Annotated[str, Field(min_length=1, max_length=200, pattern=_KEY_PATTERN)]
+QueueNames = Annotated[
+    list[KeyText],
+    Field(min_length=1, max_length=MAX_BACKLOG_NAMES),
+    BeforeValidator(lambda value: [value] if isinstance(value, str) else value),
+    WithJsonSchema(
+        {"anyOf": [_KEY_SCHEMA, {"type": "array", "items": _KEY_SCHEMA, "minItems": 1, "maxItems": MAX_BACKLOG_NAMES}]}
+    ),
+]
+"""One name, or a list of names."""
+
+
+class Backlog(ExternalRedis):
+    """The queues in Redis from which the service's workers take their tasks. Trimtab only reads them."""
+
+    celery: QueueNames | None = Field(None, description="One or more Celery queues, such as `celery`.")
+    rq: QueueNames | None = Field(None, description="One or more RQ queues, such as `default`.")
+    dramatiq: QueueNames | None = Field(None, description="One or more Dramatiq queues, such as `default`.")
+    list: QueueNames | None = Field(None, description="The keys of one or more plain lists.")
+    prefix: KeyText | None = Field(None, description="Celery's `global_keyprefix`, or Dramatiq's `namespace`.")
+
+    @property
+    def kind(self) -> BacklogKind:
+        """The field that names the queues."""
+        return next(iter(self._names_by_kind()))
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The queues' names, without repetitions."""
+        return tuple(dict.fromkeys(self._names_by_kind()[self.kind]))
+
+    def _names_by_kind(self) -> dict[BacklogKind, Sequence[str]]:
+        """Return the fields that name queues."""
+        fields: dict[BacklogKind, Sequence[str] | None] = {
+            "celery": self.celery,
+            "rq": self.rq,
+            "dramatiq": self.dramatiq,
+            "list": self.list,
+        }
+        return {kind: names for kind, names in fields.items() if names is not None}
+
+    @model_validator(mode="after")
+    def _check_single_kind(self) -> Self:
+        """Reject a section that names no kind of queue or several, or has a prefix that would be ignored."""
+        if len(self._names_by_kind()) != 1:
+            raise ValueError("give exactly one of celery, rq, dramatiq and list, such as `celery: celery`")
+        if self.prefix is not None and self.kind not in {"celery", "dramatiq"}:
+            raise ValueError("prefix applies only to celery and dramatiq; otherwise give the whole key as `list`")
+        return self
 
 
 class Output(ExternalRedis):

@@ -20,7 +20,7 @@ class PlainListReader(ExternalQueueReader[Backlog]):
         return policy.spec.backlog
 
     def _describe(self, queue: Backlog) -> str:
-        return f"the Redis list {queue.list}"
+        return f"the Redis list {queue.names[0]}"
 
     def _read(
         self,
@@ -32,7 +32,7 @@ class PlainListReader(ExternalQueueReader[Backlog]):
     ) -> dict[str, ExternalQueue]:
         pipeline = client.pipeline(transaction=False)
         for _, backlog in queues:
-            pipeline.llen(backlog.list)
+            pipeline.llen(backlog.names[0])
         with redis_errors():
             lengths = pipeline.execute(raise_on_error=False)
         results = {}

@@ -47,7 +47,7 @@ def name_external_queues(policy: LoadPolicy) -> dict[str, str]:
     """Return the names of a policy's external queues, by kind."""
     output = output_of(policy)
     backlog = policy.spec.backlog
-    return ({BULLMQ: output.queue} if output else {}) | ({LIST: backlog.list} if backlog else {})
+    return ({BULLMQ: output.queue} if output else {}) | ({LIST: ", ".join(backlog.names)} if backlog else {})
 
 
 class ExternalQueues:

@@ -331,6 +331,10 @@ EDITS = [
     *under(
         "spec.backlog",
         Edit("list", "celery"),
+        Edit("celery", "celery"),
+        Edit("rq", "default"),
+        Edit("dramatiq", "default"),
+        Edit("prefix", "shop:", also={"spec.backlog.celery": "celery"}),
         Edit("url", "redis://queue.example:6379", also={"spec.backlog.list": "celery"}),
         Edit("urlFile", "/etc/queue/url", also={"spec.backlog.list": "celery"}),
     ),
