@@ -1,4 +1,4 @@
-"""The latency targets that are assumed for an LLM whose policy states none."""
+"""The latency targets that are assumed for an LLM, or for the tasks of a backlog, if the policy states none."""
 
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
@@ -12,6 +12,16 @@ RESPONSE_SECONDS = 20.0
 """The target for a whole generated response, if no token latency is measured: about 200 tokens at those targets."""
 EMBEDDING_SECONDS = TOKEN_SECONDS[Signal.TTFT]
 """The target for a response without generated tokens, such as an embedding. It is all prefill, like a first token."""
+TASK_SECONDS = 60.0
+"""The target for a task's wait in a backlog. A target below a pod's startup time would need idle replicas."""
+
+
+def assume_task_target(slo: Slo) -> Slo:
+    """Return the SLO with a latency target that suits tasks, unless it states one. `Slo.sets` stays false for it."""
+    if slo.sets_latency_target:
+        return slo
+    stated = {name: getattr(slo, name) for name in slo.model_fields_set if slo.sets(name)}
+    return Slo.model_construct(set(stated), **(stated | {LATENCY: TASK_SECONDS}))
 
 
 def assume_llm_targets(slo: Slo, measured: AbstractSet[Signal], response_seconds: float = RESPONSE_SECONDS) -> Slo:

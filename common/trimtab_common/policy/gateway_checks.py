@@ -14,6 +14,8 @@ _ADMISSION = ("spec", "admission")
 _JOBS = ("spec", "jobs")
 _BALANCER = ("spec", "routing", "balancer")
 _ENDPOINT = ("spec", "instances", "endpoint")
+_KEY = ("spec", "instances", "key")
+_KEYED_BY_POD = "without `signals`, the instances are pods; remove it"
 
 
 def gateway_errors(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
@@ -57,6 +59,13 @@ def _errors_without_signals(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
     """Yield what keeps the gateway from measuring the servers, or Kubernetes alone from finding them."""
     spec = policy.spec
     instances = spec.instances
+    if spec.has_only_backlog and spec.scaling is None:
+        fix = "add `scaling: {scaleTargetRef: {name: WORKERS}}` with the name of the workers' Deployment"
+        yield ("spec", "scaling"), f"required for a `backlog` without `signals`; {fix}"
+    if spec.has_only_backlog:
+        if not is_keyed_by_pod(policy):
+            yield _KEY, _KEYED_BY_POD
+        return
     if spec.routing is None:
         yield ("spec", "signals"), "required; add a preset, or `routing: {}` for the gateway to measure the load"
         return
@@ -66,7 +75,7 @@ def _errors_without_signals(policy: LoadPolicy) -> Iterator[tuple[Path, str]]:
         fix = "add `service: NAME` with a Service in the policy's namespace, or add `scaling`"
         yield ("spec", "instances", "selector"), f"without `signals`, Kubernetes must list the pods: {fix}"
     if not is_keyed_by_pod(policy):
-        yield ("spec", "instances", "key"), "without `signals`, the instances are pods; remove it"
+        yield _KEY, _KEYED_BY_POD
     labels = set(template_labels(instances.endpoint))
     if "pod_ip" not in labels or labels - {"pod_ip", instances.key, *instances.selector}:
         yield _ENDPOINT, 'without `signals`, give the pods\' address and port, such as "http://{pod_ip}:8000"'

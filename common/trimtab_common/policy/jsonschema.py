@@ -30,6 +30,7 @@ def policy_schema() -> dict[str, Any]:
     definitions |= pool.pop("$defs")
     preset = definitions["Signals"]["properties"]["preset"]
     preset["anyOf"] = [{"type": "string", "enum": list(preset_names())}, {"type": "null"}]
+    _require_instances_unless_backlog(definitions["Spec"])
     for section in ("Slo", "Steps"):
         _allow_empty(schema, definitions, section)
     for owner in definitions.values():  # apiVersion and kind stay constants, because tools select a schema by them
@@ -53,6 +54,12 @@ def policy_schema() -> dict[str, Any]:
 def policy_schema_text() -> str:
     """Serialize the policy's JSON Schema as it is stored in `policies/policy.schema.json`."""
     return json.dumps(policy_schema(), indent=2, ensure_ascii=False) + "\n"
+
+
+def _require_instances_unless_backlog(spec: dict[str, Any]) -> None:
+    """Let a spec with a `backlog` and without `signals` omit `instances`, as the loader does."""
+    spec["if"] = {"required": ["backlog"], "not": {"required": ["signals"]}}
+    spec["else"] = {"required": spec.pop("required")}
 
 
 def _to_draft_seven(node: Any) -> Any:

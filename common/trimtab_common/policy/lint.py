@@ -216,7 +216,7 @@ def _check_percentages(source: PolicySource) -> Iterator[Finding]:
 def _check_selector(source: PolicySource) -> Iterator[Finding]:
     """Warn about selector values that begin or end with whitespace or a look-alike Unicode character."""
     path = _spec_path("instances.selector")
-    for label, value in source.get(*path).items():
+    for label, value in (source.get(*path) or {}).items():
         # Inside a value, such characters may well be part of a name.
         if description := describe_lookalike(value[:1] + value[-1:]):
             yield (*path, label), f"the value is matched literally; unless the label really has it, {description}"

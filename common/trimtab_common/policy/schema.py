@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field, PrivateAttr, model_validator
 
 from trimtab.contract import DEFAULT_COMBINE_LIMIT, MAX_COMBINE_LIMIT, MAX_ENGINES, MAX_PREFILL_MIN_BYTES
-from trimtab_common.policy.assumed_slo import assume_llm_targets
+from trimtab_common.policy.assumed_slo import assume_llm_targets, assume_task_target
 from trimtab_common.policy.base import (
     DNS_NAME,
     QUEUE_NAME,
@@ -225,16 +225,19 @@ class Spec(Section):
         15.0, description="Time between two evaluations of the policy. At least 1s.", validate_default=False
     )
     mode: Mode = Field(Mode.ENFORCE, description="`observe` decides and reports, and writes nothing.", strict=False)
-    instances: Instances = Field(description="The service's instances, and how clients reach them.")
+    instances: Instances = Field(
+        description="The service's instances, and how clients reach them. Optional for a `backlog` without "
+        "`signals`, whose instances are the pods of `scaling.scaleTargetRef`."
+    )
     signals: Signals = Field(
         default_factory=Signals.model_construct,
-        description="The servers' metrics in Prometheus. If omitted, only the gateway's measurements count, which "
-        "requires `routing`.",
+        description="The servers' metrics in Prometheus. If omitted, only the `backlog` or the gateway's "
+        "measurements count. The gateway requires `routing`.",
     )
     slo: Annotated[Slo, WithDefaults] = Field(
         default_factory=Slo,
         description="The service level objective (SLO). For an LLM without a latency target, ttft 2s and itl 100ms "
-        "are assumed, or latency 20s if neither is measured.",
+        "are assumed, or latency 20s if neither is measured. For a `backlog` without `signals`, latency 1m is assumed.",
     )
     routing: Annotated[Routing | None, WithDefaults] = Field(
         None, description="Publish endpoint weights for load balancing. Disabled if omitted."
@@ -279,9 +282,14 @@ class Spec(Section):
         return "signals" in self.model_fields_set
 
     @property
+    def has_backlog_without_signals(self) -> bool:
+        """Whether the policy has a `backlog` whose workers report no metrics."""
+        return self.backlog is not None and not self.has_signals
+
+    @property
     def has_only_backlog(self) -> bool:
         """Whether the `backlog` is all that is known of the load, because neither metrics nor gateways show any."""
-        return self.backlog is not None and not self.has_signals and self.routing is None
+        return self.has_backlog_without_signals and self.routing is None
 
     @property
     def queues_at_gateways(self) -> bool:
@@ -416,6 +424,14 @@ class Spec(Section):
                     return {**given, "instances": {"endpoint": f"http://{{pod_ip}}:{port}", **instances}}
         return given
 
+    @model_validator(mode="before")
+    @classmethod
+    def _default_instances_for_backlog(cls, given: Any) -> Any:
+        """Let a backlog without signals omit `instances`: Kubernetes lists its pods, and no series is selected."""
+        if isinstance(given, dict) and given.get("backlog") is not None and "signals" not in given:
+            return {"instances": Instances.model_construct(selector={}), **given}
+        return given
+
     @model_validator(mode="after")
     def _check_token_slos_have_queries(self) -> Spec:
         """Reject a TTFT or ITL target for which neither the preset nor the policy has a query."""
@@ -430,10 +446,12 @@ class Spec(Section):
         return self
 
     @model_validator(mode="after")
-    def _assume_llm_targets(self) -> Spec:
-        """Give an LLM without a latency target the assumed ones, so that every reader of `slo` uses them."""
+    def _assume_targets(self) -> Spec:
+        """Give an LLM or a backlog without a latency target the assumed ones, for every reader of `slo`."""
         if self.is_llm:
             object.__setattr__(self, "slo", assume_llm_targets(self.slo, self.measured_signals))  # the model is frozen
+        elif self.has_backlog_without_signals:
+            object.__setattr__(self, "slo", assume_task_target(self.slo))
         return self
 
     @model_validator(mode="after")

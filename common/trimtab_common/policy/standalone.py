@@ -59,4 +59,4 @@ def is_only_for_serve(source: PolicySource) -> bool:
     spec = source.get("spec")
     if not (spec and isinstance(spec, dict)):
         return False
-    return "urls" in spec or spec.keys().isdisjoint({"instances", "signals", "scaling"})
+    return "urls" in spec or spec.keys().isdisjoint({"instances", "signals", "scaling", "backlog"})

@@ -48,7 +48,8 @@ def unused_field_warnings(spec: Spec) -> Iterator[Finding]:
 def _check_instances(spec: Spec) -> Iterator[Finding]:
     """Warn about an allowlist for endpoints that are never published."""
     if spec.instances.allow and spec.routing is None:
-        yield ("instances", "allow"), "has no effect: no endpoints are published; add `routing: {}`, or remove it"
+        fix = "remove it" if spec.has_only_backlog else "add `routing: {}`, or remove it"
+        yield ("instances", "allow"), f"has no effect: no endpoints are published; {fix}"
 
 
 def _check_signals(spec: Spec) -> Iterator[Finding]:
@@ -105,7 +106,9 @@ def _missing_for_rejections(spec: Spec, signal: Signal) -> str | None:
 
 
 def _available_signals(spec: Spec) -> frozenset[Signal]:
-    """Return what the policy's queries measure, or else the gateway."""
+    """Return what the policy's queries measure, or else the gateway or the backlog."""
+    if spec.has_only_backlog:
+        return frozenset({Signal.LATENCY})
     return spec.measured_signals if spec.has_signals else frozenset(GATEWAY_SIGNALS)
 
 

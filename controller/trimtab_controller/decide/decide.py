@@ -54,7 +54,7 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     publish = None
     if spec.routing is not None or spec.concurrency is not None:
         publish = Publish(None, None, False, spec.valid_for, settings=gateway_settings(spec))
-    promises = unmeasurable_objectives(spec.slo, service).items()
+    promises = () if view.has_only_backlog else unmeasurable_objectives(spec.slo, service).items()
     plan = Plan(
         policy.key,
         service.at,

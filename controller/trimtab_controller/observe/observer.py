@@ -277,7 +277,7 @@ class Observer:
             instances = build_instances(policy, queries, metrics, kube, at, roster=roster)
             if policy.spec.has_signals:
                 instances = with_riders(instances, published.activity)
-            else:
+            elif policy.spec.backlog is None or known(published.traffic) is not None:
                 instances = with_gateway_signals(instances, policy.spec.slo, published)
             instances = self._unavailable.mark_asleep(policy.key, instances, metrics)
             if roster is not None or isinstance(kube.pods, NotAsked):  # else an instance may have an unknown pod

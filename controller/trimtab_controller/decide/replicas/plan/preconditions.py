@@ -34,7 +34,12 @@ SCALING_DISABLED = "ScalingDisabled"
 
 
 def has_fresh_samples(view: ServiceView) -> bool:
-    """Return whether the policy's selector matches at least one instance with fresh metrics, or behind a gateway."""
+    """Return whether the policy's selector matches at least one instance with fresh metrics, or behind a gateway.
+
+    Workers without metrics need only a readable backlog.
+    """
+    if view.has_only_backlog:
+        return isinstance(view.service.backlog, Known)
     if view.serving and known(view.service.traffic) is not None and not reports_own_rate(view):
         return True
     defined = {signal for i in view.service.instances for signal in i.signals}
@@ -217,6 +222,8 @@ def _was_recreated_by_user(view: ServiceView) -> bool:
 
 def _why_no_samples(view: ServiceView) -> str:
     """Explain why the service has no fresh sample."""
+    if view.has_only_backlog:
+        return "; ".join(view.level.missing)
     samples = [item for i in view.service.instances for item in i.signals.items()]
     absent = (
         sample.reason for signal, sample in samples if isinstance(sample, Absent) and signal not in KUBELET_SIGNALS
