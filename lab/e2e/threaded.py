@@ -107,7 +107,7 @@ def judge_scrapes(first_pods: Collection[str], timed_out_pods: Collection[str]) 
     """Require that the step made the scrapes of all the first pods time out, which is the case under test."""
     first_count = sum(pod in timed_out_pods for pod in first_pods)
     failure = "" if first_count == FIRST_REPLICAS else "a pod answered every scrape, so a silent fleet was not tested"
-    measured = f"on {first_count} of the first {len(first_pods)} pods, and {len(timed_out_pods) - first_count} new ones"
+    measured = f"on {first_count} of the first {len(first_pods)} pods, and on {len(timed_out_pods)} in all"
     return ScalingVerdict("scrapes time out", measured, failure)
 
 
