@@ -4,6 +4,7 @@ from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling, why_minimum_is_not_managed
 from trimtab_controller.decide.replicas.measure.gateway_traffic import can_size_fleet
 from trimtab_controller.decide.replicas.measure.open_work import count_open_work
+from trimtab_controller.decide.replicas.methods.backlog import ByBacklog
 from trimtab_controller.decide.replicas.methods.capacity import ByCapacity
 from trimtab_controller.decide.replicas.methods.interface import SizingMethod
 from trimtab_controller.decide.replicas.methods.slots import BySlots
@@ -16,6 +17,8 @@ from trimtab_controller.model.replicas_state import ReplicasState
 def choose_method(view: ServiceView, state: ReplicasState) -> tuple[SizingMethod, Scaling | None]:
     """Return the method that sizes the fleet, and the rules in force; no rules if the policy has no `scaling`."""
     slots = state.slots
+    if slots is None and view.policy.spec.backlog is not None and not view.policy.spec.has_signals:
+        return ByBacklog(), effective_scaling(view, is_counted_by_gateways=True)
     if slots is None:
         return ByCapacity(), effective_scaling(view)
     if not can_size_fleet(view, slots, has_crashed=has_recent_crashes(state.crashes)):

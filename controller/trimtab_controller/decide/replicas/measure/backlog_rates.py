@@ -1,0 +1,38 @@
+"""Measure the arrivals of a backlog, and how many tasks one replica starts, from the flow through its list.
+
+Both show only while tasks wait. A task that stayed in the list for a whole tick proves that every worker was busy, and
+that no task passed unseen. Without one, the counts are lower bounds.
+"""
+
+from math import exp
+
+from trimtab_controller.model.backlog import BacklogFlow, BacklogView
+from trimtab_controller.model.backlog_state import BacklogRates, TaskCount
+
+ENOUGH_TASKS = 30.0
+"""A rate covers about this many tasks. Fewer take noise for load, and more follow a change later."""
+RATE_SECONDS = 120.0
+"""A rate also covers at least this time."""
+
+
+def update_rates(before: BacklogRates, backlog: BacklogView, ready: int) -> BacklogRates:
+    """Return the rates after a tick in which `ready` replicas have worked on a backlog."""
+    flow = backlog.flow
+    if flow is None or not flow.before or not ready:
+        return before
+    expected = before.speed.per_second * ready * flow.seconds
+    has_stood = flow.still_listed > 0 or flow.stayed > ready
+    arrived = backlog.waiting - flow.stayed
+    if not has_stood:  # unseen tasks have filled the rest of the workers' time
+        arrived = max(backlog.waiting - flow.before + expected, backlog.waiting)
+    arrivals = _add(before.arrivals, arrived, flow.seconds, flow)
+    raises_speed = flow.departed > expected and (expected > 0.0 or has_stood)
+    if not flow.still_listed and not raises_speed:
+        return BacklogRates(before.speed, arrivals)
+    return BacklogRates(_add(before.speed, flow.departed, ready * flow.seconds, flow), arrivals)
+
+
+def _add(count: TaskCount, tasks: float, seconds: float, flow: BacklogFlow) -> TaskCount:
+    """Add to a count whose earlier part fades, with both the tasks and the time that have passed."""
+    kept = max(exp(-tasks / ENOUGH_TASKS), exp(-flow.seconds / RATE_SECONDS))
+    return TaskCount(kept * count.tasks + tasks, kept * count.seconds + seconds)

@@ -1,0 +1,104 @@
+"""Size the workers of a Redis list from the list itself."""
+
+from dataclasses import replace
+from math import ceil
+
+from trimtab_controller.decide.replicas.measure.load import Load, measure_load
+from trimtab_controller.decide.replicas.measure.saturation import Pressure
+from trimtab_controller.decide.replicas.measure.warmup import pending_replicas
+from trimtab_controller.decide.replicas.plan.bounds import Assessment, ScalingSignals
+from trimtab_controller.decide.replicas.size.by_backlog import Workers, size_workers, start_state
+from trimtab_controller.decide.replicas.size.demand import (
+    STABILIZATION_SECONDS,
+    DemandEstimate,
+    HoldRequest,
+    RecentPeak,
+)
+from trimtab_controller.decide.replicas.size.floor import Floors, Tick, with_lost_replicas
+from trimtab_controller.decide.replicas.size.schedule import schedule_floor
+from trimtab_controller.decide.stats import sliding_window_max
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.plan import ReplicaCapacity
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.replicas_state import FloorStates, RecentDemandState, ReplicasState
+from trimtab_controller.model.snapshot import Unknown, known
+
+
+class ByBacklog:
+    """The sizing method for a policy with a `backlog`, whose workers have no metrics."""
+
+    def measure(self, view: ServiceView, states: FloorStates) -> Load:  # noqa: ARG002 - it has no such floor
+        """Return the whole load, because this method bounds its growth itself."""
+        return measure_load(view)
+
+    def size(self, tick: Tick, state: ReplicasState) -> tuple[DemandEstimate, ReplicasState]:
+        """Return the replicas that the arrivals and the backlog need, and the state with this tick's flow."""
+        view = tick.view
+        backlog = known(view.service.backlog)
+        if backlog is None or view.scale is None or view.ready is None:
+            return DemandEstimate(None, _missing_data(view), state.recent_demand), replace(
+                state, backlog=state.backlog and replace(state.backlog, readable_since=None)
+            )
+        workers = Workers(
+            view.now, view.scale.spec_replicas, view.ready, view.policy.spec.slo.latency, tick.warm_up_seconds
+        )
+        before = state.backlog or start_state(workers)
+        if not workers.replicas:  # what the load needed before a sleep must not size the wake
+            before = replace(start_state(workers), rates=before.rates)
+            state = replace(state, recent_demand=RecentDemandState())
+        readable_since = before.readable_since
+        if readable_since is None or not view.watched:  # a step down needs a calm that was seen
+            readable_since = view.now
+            before = replace(before, lasting=replace(before.lasting, changed_at=view.now))
+        sizing = size_workers(workers, backlog, before)
+        replicas = sizing.floor.replicas
+        needs = sliding_window_max(before.needs, replicas, view.now, STABILIZATION_SECONDS)
+        lasting_replicas = sizing.state.lasting.replicas
+        speed = sizing.state.rates.speed.per_second
+        demand = DemandEstimate(
+            floor=sizing.floor,
+            missing="",
+            state=state.recent_demand,
+            min_replicas_for_load=lasting_replicas,
+            hold=HoldRequest(lasting_replicas, RecentPeak(ceil(needs[0][1]), STABILIZATION_SECONDS), replicas),
+            calculation=sizing.calculation,
+            capacity=ReplicaCapacity(speed, is_measured=True) if speed else None,
+            load_replicas=replicas,
+            peak_replicas=lasting_replicas,
+            held=sizing.held,
+        )
+        return demand, replace(state, backlog=replace(sizing.state, needs=needs, readable_since=readable_since))
+
+    def assess(self, tick: Tick, state: ReplicasState, demand: DemandEstimate, pressure: Pressure) -> Assessment:
+        """Add the schedules. The demand has its own patience, so the fleet is calm while the backlog is readable."""
+        view = tick.view
+        floors = Floors(
+            scheduled=schedule_floor(tick.rules, view.now, view.policy.spec.interval, tick.warm_up_seconds),
+            overload=None,
+            demand=with_lost_replicas(tick.load, demand.floor),
+            scale_in=None,
+        )
+        missing_data = Code.MissingData(what=demand.missing) if demand.missing else None
+        readable_since = None if state.backlog is None else state.backlog.readable_since
+        signals = ScalingSignals(
+            pressure=None if demand.held else pressure.sustained,
+            unhelpful=None,
+            pending=pending_replicas(view, tick.warm_up_seconds, state.pods_missing_since),
+            floor=floors.highest,
+            stabilized_replicas=demand.state.stabilized_replicas,
+            floor_covers_demand=True,
+            missing=demand.missing,
+            stabilization_reason=demand.stabilization_reason,
+            calm_seconds=0.0 if readable_since is None else view.now - readable_since,
+            min_replicas_for_load=None if demand.missing else demand.min_replicas_for_load,
+            not_calm=missing_data,
+        )
+        return Assessment(demand, signals, floors, demand.held)
+
+
+def _missing_data(view: ServiceView) -> str:
+    """Describe why the backlog cannot size the fleet in this tick."""
+    backlog = view.service.backlog
+    return (
+        backlog.reason if isinstance(backlog, Unknown) else "; ".join(view.level.missing) or "the workload's replicas"
+    )

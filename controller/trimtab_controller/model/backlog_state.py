@@ -1,0 +1,87 @@
+"""The state of the method that sizes workers by their backlog. Times are in seconds since the epoch."""
+
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True)
+class TaskCount:
+    """A number of tasks, and the time in which they were counted."""
+
+    tasks: float = 0.0
+    seconds: float = 0.0
+
+    @property
+    def per_second(self) -> float:
+        """Return their rate; 0 if nothing has been counted."""
+        return self.tasks / self.seconds if self.seconds else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class BacklogRates:
+    """What has been measured while tasks waited.
+
+    Args:
+        speed: the tasks that were started, in seconds of one replica. It outlasts the backlog.
+        arrivals: those of the current backlog.
+    """
+
+    speed: TaskCount = TaskCount()
+    arrivals: TaskCount = TaskCount()
+
+
+@dataclass(frozen=True, slots=True)
+class GrowthState:
+    """What the current backlog has shown about whether replicas help.
+
+    Args:
+        working_replicas: the fleet that was last seen to take tasks, or to have no backlog.
+        has_moved: whether that was during this backlog.
+        grew_at: when a replica last became ready.
+        departures: by the number of ready replicas, the tasks that such a fleet has started.
+        useful_replicas: set once added replicas have not raised that rate, which was at `judged_at`.
+    """
+
+    working_replicas: int
+    has_moved: bool = False
+    grew_at: float = 0.0
+    departures: dict[int, TaskCount] = field(default_factory=dict)
+    useful_replicas: int | None = None
+    judged_at: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class LastingSize:
+    """The replicas that the arrivals need, without those for a backlog.
+
+    Args:
+        changed_at: when they were last lowered, or too few.
+        patience_seconds: how long after that they are lowered again.
+        is_untested: whether they were lowered, and no backlog has followed.
+    """
+
+    replicas: int
+    changed_at: float
+    patience_seconds: float
+    is_untested: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class BacklogState:
+    """All that the method remembers.
+
+    Args:
+        ready: the ready replicas in the last tick.
+        waiting_since: since when tasks have waited in every tick.
+        checkpoint: (time, waiting tasks) from which a list that shows only its length is judged.
+        needs: the sliding-window maximum of the replicas that were needed, as (time, replicas) pairs.
+        readable_since: since when the backlog and the fleet have been read without a gap.
+    """
+
+    lasting: LastingSize
+    growth: GrowthState
+    ready: int
+    rates: BacklogRates = BacklogRates()
+    waiting_since: float | None = None
+    checkpoint: tuple[float, int] | None = None
+    needs: tuple[tuple[float, float], ...] = ()
+    readable_since: float | None = None

@@ -1,0 +1,1 @@
+"""The workers of a Redis list, under Trimtab, KEDA and a fixed fleet."""
