@@ -124,6 +124,8 @@ def _signals_section(record: Row, style: Style) -> str:
         else ["  no instance"]
     )
     lines += [f"  {line}" for line in _reading_lines(inputs)]
+    if backlog := record.get("backlog"):
+        lines.append(f"  backlog: {backlog['summary']}")
     if admission := record.get("admission"):
         lines.append(f"  gateway: {admission['summary']}")
         lines += [f"  SLO violated: {admission['slo_violation']}"] if admission["slo_violation"] else []

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.deadline import Deadline
@@ -15,6 +16,7 @@ from trimtab_controller.app import App, build
 from trimtab_controller.commands.gpu_pool_text import format_gpu_pool, pool_reports
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_value, table
+from trimtab_controller.model.backlog_report import backlog_report
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.model.snapshot import Snapshot
@@ -33,6 +35,7 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
         warnings = [*map(str, app.store.current.warnings), *_warnings_about_pods(app, report.snapshot)]
         warnings += app.loop.observer.metric_warnings.texts()
     pools = pool_reports(report.plans)
+    backlogs = {key: backlog_report(service.backlog) for key, service in report.snapshot.services.items()}
     problems = (
         *(f"rejected: {fault}" for fault in app.store.current.faults),
         *report.snapshot.problems,
@@ -45,11 +48,13 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
             "warnings": warnings,
             "plans": [p.as_dict() for p in report.plans],
             "gpu_pools": pools,
+            "backlogs": {key: backlog for key, backlog in backlogs.items() if backlog is not None},
         }
         print_safe(json.dumps(document, indent=2, ensure_ascii=False))
     else:
         specs = {policy.key: policy.spec for policy in app.store.policies}
-        blocks = [*(_format_plan(p, specs[p.policy]) for p in report.plans), *map(format_gpu_pool, pools)]
+        blocks = [_format_plan(p, specs[p.policy], backlogs.get(p.policy)) for p in report.plans]
+        blocks += map(format_gpu_pool, pools)
         print_safe("\n\n".join(blocks))
     for problem in (*warnings, *problems, *(f"a bug in Trimtab: {bug!r}" for bug in report.bugs)):
         print_safe(f"trimtab: {problem}", sys.stderr)
@@ -70,8 +75,8 @@ def _warnings_about_pods(app: App, snapshot: Snapshot) -> list[str]:
     return [*observer.notices.values(), *describe_unused_prefill_pods(rosters, pods), *shutdown, *probes]
 
 
-def _format_plan(plan: Plan, spec: Spec) -> str:
-    """Render one policy's planned and blocked changes as a table, followed by its SLO."""
+def _format_plan(plan: Plan, spec: Spec, backlog: dict[str, Any] | None = None) -> str:
+    """Render one policy's planned and blocked changes as a table, followed by its SLO and any backlog."""
     lines = [f"{plan.policy} ({spec.mode})"]
     rows = [
         (change.field, f"{format_value(change.before)} -> {format_value(change.after)}", str(change.reason))
@@ -80,6 +85,9 @@ def _format_plan(plan: Plan, spec: Spec) -> str:
     rows += [(hold.field, "held", str(hold.reason)) for hold in plan.holds]
     lines.append(table(("WHAT", "OLD -> NEW", "WHY"), rows, indent="  ") if rows else "  no change")
     lines += [f"  SLO: {line}" for line in format_slo(slo_report(plan.level))]
+    if backlog is not None:
+        lines.append(f"  backlog: {backlog['summary']}")
+        lines += [] if plan.demand is None else [f"  demand: {plan.demand}"]
     lines += [f"  slots: {line}" for line in describe_slots(spec)]
     if unseen_wait := describe_unseen_wait(spec):
         lines.append(f"  unseen wait: {unseen_wait}")
@@ -100,7 +108,7 @@ def describe_blind_spots(spec: Spec) -> list[str]:
 def describe_slots(spec: Spec) -> list[str]:
     """Say how the policy's `perInstance` limits direct requests, or what stating it would gain."""
     is_scaled_at_gateways = spec.scaling is not None and spec.routing is not None and not spec.is_llm
-    if is_scaled_at_gateways and spec.concurrency is None:
+    if is_scaled_at_gateways and spec.concurrency is None and not spec.has_backlog_without_signals:
         return [
             "not stated, so requests queue inside the servers, where a new replica cannot take them",
             "with concurrency.perInstance, they wait in the gateway, and replicas are added before a queue forms",

@@ -22,12 +22,29 @@ class ClientReading:
 
 
 @dataclass(frozen=True, slots=True)
+class BacklogHistory:
+    """What earlier ticks have shown of a `backlog` and its workers.
+
+    Args:
+        followed_since: the last tick whose waiting tasks were of unknown age.
+        slots: the whole number of tasks that every replica runs now; 0 if there is no such number.
+        slots_since: since when it has stayed the same.
+    """
+
+    followed_since: float
+    slots: int = 0
+    slots_since: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class ClientHistory:
     """The readings of the last rate window, oldest first.
 
     Args:
         stalled_since: since when requests have waited while none has finished; None if some do.
+        backlog: None without a readable `backlog`.
     """
 
     readings: tuple[ClientReading, ...] = ()
     stalled_since: float | None = None
+    backlog: BacklogHistory | None = None

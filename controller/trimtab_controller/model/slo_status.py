@@ -4,7 +4,7 @@ from dataclasses import asdict
 from typing import Any
 
 from trimtab_common.signals import ERRORS
-from trimtab_controller.model.objective import NO_LATENCY_TARGET, Objective
+from trimtab_controller.model.objective import NO_LATENCY_TARGET, OLDEST_WAIT, Objective
 from trimtab_controller.model.plan import ServiceLevel
 
 
@@ -31,11 +31,18 @@ def slo_status(level: ServiceLevel | None) -> tuple[str, str]:
         for objective in level.objectives
         if objective.violated is None
     ]
-    return ("unknown", "; ".join(undecided)) if undecided else ("kept", "")
+    return ("unknown", "; ".join(undecided)) if undecided else ("kept", _describe_oldest_wait(level) or "")
+
+
+def _describe_oldest_wait(level: ServiceLevel) -> str | None:
+    """Return the note on a backlog's oldest wait; None if the service is not judged by that."""
+    return next((objective.note for objective in level.objectives if objective.statistic == OLDEST_WAIT), None)
 
 
 def _status_without_latency(level: ServiceLevel) -> tuple[str, str]:
     """Tell a service without requests from a busy one that has no response time to judge."""
+    if (note := _describe_oldest_wait(level)) is not None:
+        return ("unknown", note) if note else ("idle", "no tasks")
     if not (level.is_busy or any(wait.is_included for objective in level.objectives for wait in objective.waits)):
         return "idle", "no requests"
     if all(objective.is_default for objective in level.objectives if objective.name != ERRORS):

@@ -3,6 +3,7 @@
 from dataclasses import asdict, replace
 from typing import Any
 
+from trimtab_controller.model.backlog_report import backlog_report
 from trimtab_controller.model.codec import encode_snapshot
 from trimtab_controller.model.gpu_pool import GpuAllocation
 from trimtab_controller.model.plan import DemandCalculation, EndpointState, Plan, RankedEndpoint, ServiceLevel
@@ -38,6 +39,7 @@ def decision_detail(tick: PolicyTick) -> dict[str, Any]:
     shown = _rows_to_record(plan, rows)
     named = {row.instance for row in shown}
     admission = admission_status(plan.level)
+    backlog = backlog_report(service.backlog)
     instances_shown = service.instances
     if len(instances_shown) > MAX_RECORDED_INSTANCES:
         instances_shown = tuple(i for i in instances_shown if not shown or i.name in named)[:MAX_RECORDED_INSTANCES]
@@ -59,6 +61,7 @@ def decision_detail(tick: PolicyTick) -> dict[str, Any]:
         "capacity": capacity_report(plan),
         "demand": demand_report(plan.demand),
         "proposals": _proposal_rows(plan, service),
+        **({} if backlog is None else {"backlog": backlog}),
         **({} if admission is None else {"admission": admission}),
         **({} if plan.gpu_pool is None else {"gpu_pool": gpu_pool_report(plan.gpu_pool)}),
     }

@@ -79,6 +79,8 @@ def requests_in_flight(tick: PolicyTick) -> float | None:
     counts = [] if admission is None else [admission.in_flight]
     if queue is not None and (queue.has_counters or queue.in_flight):
         counts.append(queue.in_flight)
+    if (backlog := known(tick.service.backlog)) is not None and backlog.running is not None:
+        counts.append(backlog.running)
     return sum(counts) if counts else None
 
 
@@ -103,6 +105,8 @@ def newest_sample_at(service: ServiceSnapshot) -> float | None:
     age_seconds = min((sample.age_seconds for sample in samples if isinstance(sample, Fresh | Stale)), default=None)
     if age_seconds is not None:
         return service.metrics_at - age_seconds
+    if known(service.backlog) is not None and not any(instance.signals for instance in service.instances):
+        return service.at  # workers without metrics
     has_servers = any(instance.serving for instance in service.instances)
     return None if has_servers or service.metrics_problem is not None else service.at
 

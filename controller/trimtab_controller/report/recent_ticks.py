@@ -14,6 +14,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.slo import unmeasured_objectives
+from trimtab_controller.model.backlog_report import backlog_report
 from trimtab_controller.model.objective import measure_instance
 from trimtab_controller.model.plan import Change, Plan
 from trimtab_controller.model.problem import Problem
@@ -205,6 +206,7 @@ class PolicyHistory:
             "in_flight_is_partial": is_in_flight_partial(tick.service),
             "capacity": capacity_report(tick.plan),
             "demand": demand_report(tick.plan.demand),
+            "backlog": backlog_report(tick.service.backlog),
             "instances": instance_rows(tick, self.in_force),
             "share_not_measured": measure_shares(tick.service).not_measured,
             "notes": dashboard_notes(self.policy, tick, self.problems),

@@ -25,6 +25,7 @@ GATEWAY_REMEDY = (
     "To make the wait visible, send the requests through the gateway with slots: "
     "add `routing`, and set concurrency.perInstance to {workers}"
 )
+BACKLOG_REMEDY = "To make the wait visible, name all of the workers' queues in `backlog`, and turn prefetching off"
 
 
 class FullWorkersDetector:
@@ -85,6 +86,10 @@ def warn_unseen_wait(policy: LoadPolicy, service: ServiceSnapshot, workers: int 
     if is_limited or 2 * sum(map(_has_waiting_scrapes, serving)) >= len(serving):
         return None
     remedy = describe_unseen_wait(policy.spec) or GATEWAY_REMEDY.format(workers=workers)
+    if (backlog := known(service.backlog)) is not None:
+        if backlog.waiting:  # the wait is visible
+            return None
+        remedy = BACKLOG_REMEDY
     return (
         f"{policy.key}: warning: the mean in flight stays at {workers} per server, which no limit or slot explains. "
         "Unless clients keep to a fixed concurrency or pace, the servers are probably full, and their latency "

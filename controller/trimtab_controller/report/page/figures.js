@@ -50,11 +50,13 @@ const figure = (label, value, detail) => h("span", { class: "figure" }, h("span"
 function objectiveFigure(objective, service) {
   return figure(objective.label, [measuredValue(objective, service), objective.violated ? [" ", h("span", { class: "tag bad" }, "violated")] : null].flat(), targetText(objective));
 }
+const backlogFigure = ({ backlog }) => figure("backlog", known(backlog.waiting) ? `${count(backlog.waiting)} waiting` : "unknown", backlog.details);
 const loadFigures = (service) => [
-  figure("requests", requestRate(service), failureRates(service)),
+  service.backlog ? backlogFigure(service) : null,
+  service.backlog && !known(service.rate) ? null : figure("requests", requestRate(service), failureRates(service)),
   figure("in flight", inFlight(service), known(service.limit) ? `limit ${service.limit}` : ""),
   figure("replicas", replicaCount(service), replicaBounds(service)),
-];
+].filter(Boolean);
 function capacityFigure({ capacity }) {
   if (!capacity) return null;
   const rate = `${Number(capacity.rps.toPrecision(3))}/s`;

@@ -31,7 +31,8 @@ function detail(service, now, queues) {
   }
   const moves = service.moves.map((move) => [clock(move.at), `${move.written ? "" : "not applied: "}${change(move)}`, move.why]);
   const ahead = service.schedules.map((opening) => [opening.name, clock(opening.opens_at), clock(opening.closes_at), String(opening.min_replicas)]);
-  if (service.standing.is === "kept") top.push(notes.length ? h("p", {}, "The SLO is met.") : h("p", { class: "good" }, "No problems. The SLO is met."));
+  const met = `The SLO is met.${service.standing.text ? ` That ${service.standing.text}.` : ""}`;
+  if (service.standing.is === "kept") top.push(notes.length ? h("p", {}, met) : h("p", { class: "good" }, `No problems. ${met}`));
   top.push(noteList(notes));
   const figures = h("section", { class: "panel figures" }, service.slo.objectives.map((objective) => objectiveFigure(objective, service)), loadFigures(service), capacityFigure(service), demandFigure(service));
   return [...top, figures, charts(service), ...service.gpu_pools.map(gpuPoolPanel),

@@ -12,6 +12,7 @@ from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_common.signals import Signal
 from trimtab_controller.commands.plan import _format_plan
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import Instance, Known, Published, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
@@ -84,6 +85,12 @@ def test_the_warning_needs_a_wait_that_nothing_else_accounts_for(policy, section
     warning = warn_unseen_wait(policy(**sections), snapshot, 2)
     assert (warning is not None) is warns
     assert not warns or "gateway with slots: add `routing`, and set concurrency.perInstance to 2" in warning
+
+
+def test_the_workers_of_a_backlog_get_their_own_remedy_unless_it_shows_their_wait(policy):
+    warning = warn_unseen_wait(policy(), service(backlog=Known(BacklogView(0))), 2)
+    assert warning.endswith("name all of the workers' queues in `backlog`, and turn prefetching off")
+    assert warn_unseen_wait(policy(), service(backlog=Known(BacklogView(5))), 2) is None
 
 
 def test_rays_replicas_get_their_own_remedy_as_no_gateway_can_reach_them(policy):

@@ -1,0 +1,123 @@
+"""The verdict on the workers of a backlog, and the backlog's figures in reports."""
+
+import pytest
+from support.decide.backlog_world import UNREADABLE, bare_policy, bare_workers, readings
+from support.decide.decide_world import instance, policy
+from support.decide.rule_world import Controller
+
+from trimtab_common.signals import Signal
+from trimtab_controller.model.backlog import BacklogFlow
+from trimtab_controller.model.backlog_report import backlog_report
+from trimtab_controller.model.slo_status import slo_report, slo_status
+from trimtab_controller.model.snapshot import NotAsked
+
+TARGET = {"latency": "1m"}
+FLOW = BacklogFlow(15.0, before=5, still_listed=2)
+ONLY_THE_WAIT = "covers only the wait in Redis"
+
+
+def watched(minutes=2.0, **spec):
+    """Return a controller that has followed an empty backlog for some time."""
+    controller = Controller(bare_policy(**{"slo": TARGET, **spec}))
+    controller.show(bare_workers(), minutes, **readings(flow=BacklogFlow(15.0, 0, 0), was_touched=False))
+    return controller
+
+
+@pytest.mark.parametrize(
+    ("fields", "status", "text"),
+    [
+        pytest.param(readings(5, flow=FLOW, oldest_wait_seconds=60.0), "kept", ONLY_THE_WAIT, id="on time"),
+        pytest.param(readings(5, flow=FLOW, oldest_wait_seconds=61.0), "over", "oldest wait 61 s", id="late"),
+        pytest.param(readings(5, oldest_wait_seconds=61.0), "over", ONLY_THE_WAIT, id="late at the first reading"),
+        pytest.param(readings(5, why_only_length="equal items"), "unknown", "equal items", id="only the length"),
+        pytest.param(readings(5, flow=FLOW), "unknown", "5 waiting, for an unknown time", id="unknown age"),
+        pytest.param(readings(was_touched=True), "kept", ONLY_THE_WAIT, id="taken at once"),
+        pytest.param(readings(was_touched=False, running=1), "kept", ONLY_THE_WAIT, id="only running"),
+        pytest.param(readings(was_touched=False), "idle", "no tasks", id="idle"),
+        pytest.param(UNREADABLE, "unknown", "NOPERM", id="unreadable"),
+    ],
+)
+def test_workers_without_metrics_are_judged_by_the_oldest_wait(fields, status, text):
+    actual, explanation = slo_status(watched().tick(bare_workers(), **fields).level)
+    assert actual == status
+    assert text in explanation
+
+
+def test_a_task_that_waited_before_the_first_reading_is_not_called_on_time():
+    controller = watched()
+    controller.tick(bare_workers(), **readings(5, oldest_wait_seconds=0.0))
+    of_unknown_age = controller.tick(bare_workers(), **readings(5, flow=FLOW, oldest_wait_seconds=15.0))
+    arrived_later = controller.tick(bare_workers(), **readings(5, flow=FLOW, oldest_wait_seconds=15.0))
+    assert [slo_status(plan.level)[0] for plan in (of_unknown_age, arrived_later)] == ["unknown", "kept"]
+
+
+def test_the_assumed_target_is_judged_and_named_as_the_default():
+    plan = watched(slo={}).tick(bare_workers(), **readings(5, flow=FLOW, oldest_wait_seconds=90.0))
+    assert slo_report(plan.level)["explanation"].startswith("oldest wait 90 s, default target 60 s: violated")
+    assert not [hold for hold in plan.holds if hold.field.startswith("slo")]
+
+
+def test_an_error_target_without_metrics_is_not_met():
+    plan = watched(slo=TARGET | {"errors": "1%"}).tick(bare_workers(), **readings(was_touched=True))
+    assert slo_status(plan.level) == ("unknown", "no data for error rate")
+
+
+def workers(*running, rate=1.0):
+    extra = [{Signal.IN_FLIGHT: count} for count in running]
+    return [instance(f"m-{n}", rate=rate, latency=1.0, extra=each) for n, each in enumerate(extra)]
+
+
+@pytest.mark.parametrize(
+    ("fleet", "minutes", "listed", "status"),
+    [
+        pytest.param(workers(1.0, 1.0), 3.25, 0, "unknown", id="full"),
+        pytest.param(workers(3.95, 4.0), 3.25, 0, "unknown", id="full, by the mean in flight"),
+        pytest.param(workers(1.0, 1.0), 3.0, 0, "kept", id="not for long"),
+        pytest.param(workers(1.0, 0.0), 3.25, 0, "kept", id="one is idle"),
+        pytest.param(workers(0.8, 0.8), 3.25, 0, "kept", id="room to spare"),
+        pytest.param(workers(0.0, 0.0), 3.25, 0, "kept", id="idle at every scrape"),
+        pytest.param(workers(1.0, 1.0, rate=0.01), 3.25, 0, "kept", id="one long task each"),
+        pytest.param(workers(1.0, 1.0), 3.25, 1, "kept", id="a short wait is visible"),
+    ],
+)
+def test_full_workers_beside_an_empty_backlog_do_not_meet_the_slo(fleet, minutes, listed, status):
+    controller = Controller(policy(backlog={"list": "tasks"}, slo=TARGET))
+    actual, explanation = slo_status(controller.show(fleet, minutes, **readings(listed)).level)
+    assert actual == status
+    assert ("turn prefetching off" in explanation) == (status == "unknown")
+
+
+def test_one_idle_moment_shows_that_no_task_is_hidden():
+    controller = Controller(policy(backlog={"list": "tasks"}, slo=TARGET))
+    controller.show(workers(1.0), 4.0, **readings())
+    controller.tick(workers(0.0), **readings())
+    assert slo_status(controller.show(workers(1.0), 1.0, **readings()).level)[0] == "kept"
+
+
+def test_full_workers_that_are_late_still_violate_the_slo():
+    controller = Controller(policy(backlog={"list": "tasks"}, slo={"latency": "100ms"}))
+    assert slo_status(controller.show(workers(1.0), 4.0, **readings()).level)[0] == "over"
+
+
+@pytest.mark.parametrize(
+    ("fields", "summary"),
+    [
+        (
+            readings(30, prefetched=2, running=4, scheduled=7, flow=FLOW, oldest_wait_seconds=45.0),
+            (
+                "32 waiting; 2 of them prefetched; the oldest for at least 45 s; 4 running; 7 not due yet; "
+                "2/s arrive, 0.2/s leave"
+            ),
+        ),
+        (readings(3, flow=BacklogFlow(15.0, before=5, still_listed=0)), "3 waiting"),
+        (readings(1200, why_only_length="equal items"), "1,200 waiting; only the length is known: equal items"),
+        (UNREADABLE, "not known: NOPERM"),
+    ],
+    ids=["everything", "rates that may miss tasks", "only the length", "unreadable"],
+)
+def test_a_backlog_is_reported_with_what_is_known_of_it(fields, summary):
+    assert backlog_report(fields["backlog"])["summary"] == summary
+
+
+def test_a_policy_without_a_backlog_reports_none():
+    assert backlog_report(NotAsked()) is None
