@@ -1,6 +1,6 @@
 # The chart installs the same files as kustomize: manifests/base and the selected components. Unset values default to those files.
 
-# Controller settings, by the variable names in docs/commands.md. TRIMTAB_REDIS_URL also applies to the gateway. Set at least the Prometheus and Redis URLs:
+# Controller settings, by the variable names in docs/commands.md. TRIMTAB_REDIS_URL also applies to the gateway. Set the Redis URL, and the Prometheus URL if a policy has `signals`:
 #   env: { TRIMTAB_PROMETHEUS_URL: "http://prometheus-operated.monitoring:9090", TRIMTAB_REDIS_URL: "redis://redis.models:6379/0" }
 env: {}
 

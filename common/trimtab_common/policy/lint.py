@@ -71,11 +71,11 @@ def lint(source: PolicySource, spec: Spec) -> Iterator[Fault]:
         yield _warning(source, path, message)
 
 
-def warn_assumed_slo(source: PolicySource, spec: Spec) -> Iterator[Fault]:
-    """Yield a warning that names the targets assumed for an LLM, if its policy states none."""
+def warn_assumptions(source: PolicySource, spec: Spec) -> Iterator[Fault]:
+    """Yield a warning for each assumption: a latency target that the policy omits, or that its tasks have ended."""
     if source.is_standalone:
         return
-    for path, message in _check_assumed_slo(spec):
+    for path, message in chain(_check_assumed_slo(spec), _check_backlog_assumptions(spec)):
         yield _warning(source, path, message)
 
 
@@ -157,6 +157,18 @@ def _check_assumed_slo(spec: Spec) -> Iterator[Finding]:
     if spec.admission is not None:
         message += ". Admission control uses only the targets that you set"
     yield _spec_path("slo"), f"no latency target is set, {message}"
+
+
+def _check_backlog_assumptions(spec: Spec) -> Iterator[Finding]:
+    """Name what is assumed about workers that report no metrics."""
+    if spec.backlog is None or spec.has_signals:
+        return
+    if not (spec.is_llm or spec.slo.sets_latency_target):
+        fix = "set slo.latency to how long a task may wait"
+        yield _spec_path("slo"), f"no latency target is set, assuming latency {duration_text(spec.slo.latency)}; {fix}"
+    if spec.sleeps and spec.backlog.kind == "list":
+        reason = "a plain list does not show a running task, so a sleep would stop it"
+        yield _spec_path("scaling.idleAfter"), f"must exceed the longest task: {reason}"
 
 
 def _check_durations(source: PolicySource) -> Iterator[Finding]:

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from trimtab_common.policy.jsonschema import policy_schema
-from trimtab_common.policy.load import load_paths
+from trimtab_common.policy.load import assumed_slo_warnings, load_paths
 from trimtab_common.policy.standalone import is_only_for_serve
 
 SCALING = {"scaleTargetRef": {"name": "workers"}, "minReplicas": 1, "maxReplicas": 20}
@@ -69,3 +69,22 @@ def test_the_advice_for_a_backlog_never_names_routing(load, spec, field):
 def test_tasks_without_metrics_have_a_default_target_of_a_minute(load, changes, seconds, is_stated):
     slo = load(BARE | changes).policies[0].policy.spec.slo
     assert (slo.latency, slo.sets("latency")) == (seconds, is_stated)
+
+
+SLEEPING = {"scaling": SCALING | {"minReplicas": 0, "idleAfter": "10m"}}
+PLAIN = {"backlog": {"list": "tasks"}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "warning"),
+    [
+        pytest.param(PLAIN | SLEEPING, "spec.scaling.idleAfter: must exceed the longest task", id="a plain list"),
+        pytest.param(PLAIN, None, id="a plain list that never sleeps"),
+        pytest.param(SLEEPING, None, id="a framework"),
+        pytest.param(PLAIN | SLEEPING | INSTANCES | SIGNALS, None, id="metrics"),
+        pytest.param({"slo": {}}, "spec.slo: no latency target is set, assuming latency 60s", id="no target"),
+    ],
+)
+def test_validate_names_what_it_assumes_about_the_tasks(load, changes, warning):
+    warnings = assumed_slo_warnings(load(BARE | changes).policies)
+    assert [warning in str(each) for each in warnings] == ([True] if warning else [])
