@@ -48,7 +48,7 @@ from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.observe.bullmq import BullMqReader
 from trimtab_controller.observe.observer import Observer
-from trimtab_controller.observe.plain_list import PlainListReader
+from trimtab_controller.observe.plain_list import BacklogReader
 from trimtab_controller.observe.queues import inspect_queues
 from trimtab_controller.observe.redis import policies_with_waiting_requests
 from trimtab_controller.report.health import Health
@@ -486,7 +486,7 @@ def _create_wake_check(
     """Return a function that finds the policies with work in any queue, within the limiter's timeout."""
     patience = min(settings.redis_timeout_seconds, LIMIT_REDIS_SECONDS)
     impatient = replace(settings, redis_timeout_seconds=patience)
-    readers = (BullMqReader(impatient, redis, clock), PlainListReader(impatient, redis, clock))
+    readers = (BullMqReader(impatient, redis, clock), BacklogReader(impatient, redis, clock))
     for reader in readers:
         closing.callback(reader.close)
 

@@ -44,6 +44,8 @@ class BacklogView:
         why_only_length: why the tasks cannot be followed through the list; empty if they can.
         oldest_wait_seconds: how long the oldest waiting task has waited at least; None if that is unknown.
         was_touched: whether a task may have come or gone since the previous reading; None if that is unknown.
+        reporting_workers: if `running` is the sum of Celery's heartbeats, how many ready pods have sent one. The sum is
+            complete only if all have. None if `running` does not depend on the workers' reports.
     """
 
     listed: int
@@ -54,6 +56,7 @@ class BacklogView:
     why_only_length: str = ""
     oldest_wait_seconds: float | None = None
     was_touched: bool | None = None
+    reporting_workers: int | None = None
 
     @property
     def waiting(self) -> int:

@@ -13,6 +13,7 @@ from pydantic import TypeAdapter
 
 from trimtab_common.scaler_kinds import ScalerKind
 from trimtab_common.signals import Signal
+from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.sample import Fresh, Sample, Stale
 from trimtab_controller.model.snapshot import (
     AdmissionCounters,
@@ -74,6 +75,7 @@ def encode_snapshot(snapshot: ServiceSnapshot) -> Json:
         callers=encode_reading(snapshot.callers, _encode),
         admission=encode_reading(snapshot.admission, _encode),
         traffic=encode_reading(snapshot.traffic, _encode),
+        backlog=encode_reading(snapshot.backlog, _encode),
     )
 
 
@@ -197,4 +199,5 @@ _READING_DECODERS: Mapping[str, Callable[[Json], Any]] = {
     "callers": partial(_decode, Callers),
     "admission": partial(_decode, AdmissionCounters),
     "traffic": partial(_decode, Traffic),
+    "backlog": partial(_decode, BacklogView),
 }

@@ -61,7 +61,7 @@ class BullMqReader(ExternalQueueReader[Output]):
         return queue_name(queue)
 
     def _read(
-        self, client: redis_py.Redis, queues: Sequence[tuple[LoadPolicy, Output]], at: float, *, counts_attempts: bool
+        self, client: redis_py.Redis, queues: Sequence[tuple[LoadPolicy, Output]], at: float, *, measures_flow: bool
     ) -> dict[str, ExternalQueue]:
         pipeline = client.pipeline(transaction=False)
         for _, output in queues:
@@ -73,7 +73,7 @@ class BullMqReader(ExternalQueueReader[Output]):
             own_replies = replies[index * COMMANDS_PER_QUEUE : (index + 1) * COMMANDS_PER_QUEUE]
             queue = self._find_error(policy, output, own_replies) or _parse(own_replies)
             is_adaptive = policy.spec.concurrency is not None and policy.spec.concurrency.adaptive
-            if counts_attempts and is_adaptive and queue.problem is None:
+            if measures_flow and is_adaptive and queue.problem is None:
                 try:
                     queue = queue._replace(attempts=self._count_attempts(client, policy.key, output, at))
                 except DependencyError as error:

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
@@ -17,8 +17,10 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings
 from trimtab_controller.clients.external_redis import ExternalClients
 from trimtab_controller.clients.redis import translate_redis_error
+from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Attempts, Known, NotAsked, QueueView, Reading, Unknown, known
+from trimtab_controller.model.state import read_only
 
 
 class ExternalQueue(NamedTuple):
@@ -26,12 +28,18 @@ class ExternalQueue(NamedTuple):
 
     Args:
         paused_jobs: the jobs that wait in a paused queue, which `jobs` leaves out; None unless it is paused.
+        backlog: the details of a `backlog` that could be read.
+        heartbeats: the running tasks that each worker of the broker has reported; None if none were listened for.
+        warnings: what limits the reading without being a failure, by subject.
     """
 
     jobs: Reading[QueueView]
     attempts: Attempts | None = None
     problem: Problem | None = None
     paused_jobs: int | None = None
+    backlog: BacklogView | None = None
+    heartbeats: Mapping[str, int] | None = None
+    warnings: Mapping[str, str] = read_only({})
 
     def added_to(self, own: Reading[QueueView]) -> Reading[QueueView]:
         """Return the policy's other queues with these jobs added. The sum is unknown if any part is."""
@@ -60,11 +68,15 @@ class ExternalQueueReader[Queue: ExternalRedis](ABC):
         self._timeout_seconds = settings.redis_timeout_seconds
         self._calls: dict[str, BackgroundCall[dict[str, ExternalQueue]]] = {}
 
-    def start(self, policies: Iterable[LoadPolicy], at: float, *, counts_attempts: bool = True) -> None:
-        """Begin to read these policies' queues at Unix time `at`."""
+    def start(self, policies: Iterable[LoadPolicy], at: float, *, measures_flow: bool = True) -> None:
+        """Begin to read these policies' queues at Unix time `at`.
+
+        Args:
+            measures_flow: False only counts the jobs, and leaves alone what is measured from one tick to the next.
+        """
 
         def read(queues: Sequence[tuple[LoadPolicy, Queue]]) -> dict[str, ExternalQueue]:
-            return self._read(self._clients.get(queues[0][1]), queues, at, counts_attempts=counts_attempts)
+            return self._read(self._clients.get(queues[0][1]), queues, at, measures_flow=measures_flow)
 
         for server, queues in self._by_server(policies).items():
             self._calls.setdefault(server, BackgroundCall(self.system, self._clock)).start(partial(read, queues))
@@ -82,7 +94,7 @@ class ExternalQueueReader[Queue: ExternalRedis](ABC):
 
     def with_waiting_jobs(self, policies: Sequence[LoadPolicy]) -> set[str]:
         """Return the keys of the policies whose queue has a waiting job. The next tick reports a failure."""
-        self.start(policies, self._clock.time(), counts_attempts=False)
+        self.start(policies, self._clock.time(), measures_flow=False)
         queues = self.results(policies, Deadline.after(self._timeout_seconds, self._clock))
         return {key for key, queue in queues.items() if (jobs := known(queue.jobs)) is not None and jobs.depth}
 
@@ -100,7 +112,7 @@ class ExternalQueueReader[Queue: ExternalRedis](ABC):
 
     @abstractmethod
     def _read(
-        self, client: redis_py.Redis, queues: Sequence[tuple[LoadPolicy, Queue]], at: float, *, counts_attempts: bool
+        self, client: redis_py.Redis, queues: Sequence[tuple[LoadPolicy, Queue]], at: float, *, measures_flow: bool
     ) -> dict[str, ExternalQueue]:
         """Read the queues of one Redis, by policy key."""
 

@@ -69,7 +69,7 @@ from trimtab_controller.observe.kubernetes.roster import (
 )
 from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.metrics_reader import MetricsReader, MetricsResult, failed_metrics
-from trimtab_controller.observe.plain_list import PlainListReader
+from trimtab_controller.observe.plain_list import BacklogReader, with_running_tasks
 from trimtab_controller.observe.prometheus.client import SYSTEM as PROMETHEUS
 from trimtab_controller.observe.prometheus.fleet_quantiles import valid_fleet_quantiles
 from trimtab_controller.observe.prometheus.optional_signals import fresh_optional_signals
@@ -110,7 +110,8 @@ class Observer:
         self._kube = kube
         self._redis = redis
         self._bullmq = BullMqReader(settings, redis, clock)
-        self._external_queues = (self._bullmq, PlainListReader(settings, redis, clock))
+        self._backlogs = BacklogReader(settings, redis, clock)
+        self._external_queues = (self._bullmq, self._backlogs)
         self.membership = Membership()
         self._pod_times = PodTimes(is_enabled=not clock.is_simulated)
         self._unavailable = UnavailableServers()
@@ -154,8 +155,9 @@ class Observer:
                 self._kube_call, deadline, partial(_unknown_views, policies, unknown_view)
             )
         metrics = _result_or_fallback(self._metrics_call, deadline, partial(failed_metrics, scraped))
-        for reader in self._external_queues:
-            redis_problems += _add_external_queues(published, reader.results(policies, reader_deadline))
+        redis_problems += _add_external_queues(published, self._bullmq.results(policies, reader_deadline))
+        backlogs = self._backlogs.results(policies, reader_deadline)
+        redis_problems += _add_external_queues(published, backlogs)
         metrics.policies |= {policy.key: PolicyMetrics() for policy in policies if not policy.spec.has_signals}
         evidence = {
             policy.key: collect_evidence(
@@ -176,8 +178,14 @@ class Observer:
             services[key] = self._build_service_snapshot(
                 policy, at, *answers, evidence=evidence[key], problems=warnings
             )
+            backlog_warnings = None
+            if backlog := backlogs.get(key):
+                services[key] = _with_backlog(services[key], backlog)
+                backlog_warnings = backlog.warnings
             expected |= expected_problems(policy, own_metrics, services[key].ready_pods)
-            self.metric_warnings.update(policy, services[key], own_metrics, published[key].namesake_length)
+            self.metric_warnings.update(
+                policy, services[key], own_metrics, published[key].namesake_length, backlog_warnings
+            )
         metrics_problems = [problem for problem in metrics.problems if problem not in expected]
         problems = dict.fromkeys([*metrics_problems, *warnings, *kube_problems, *redis_problems])
         systems = (*((PROMETHEUS,) if scraped else ()), REDIS, *((KUBERNETES,) if uses_kubernetes else ()))
@@ -188,6 +196,7 @@ class Observer:
         """Drop the cached state of every policy whose key is not in `kept`."""
         self.metrics.retain_only(kept)
         self._bullmq.retain_only(kept)
+        self._backlogs.retain_only(kept)
         self.membership.retain_only(kept)
         self._pod_times.retain_only(kept)
         self._unavailable.retain_only(kept)
@@ -354,6 +363,16 @@ def _add_external_queues(views: dict[str, RedisView], queues: Mapping[str, Exter
         attempts = queue.attempts or view.external_attempts
         views[key] = replace(view, queue=queue.added_to(view.queue), external_attempts=attempts)
     return [queue.problem for queue in queues.values() if queue.problem is not None]
+
+
+def _with_backlog(service: ServiceSnapshot, queue: ExternalQueue) -> ServiceSnapshot:
+    """Add the reading of a policy's `backlog` to its snapshot."""
+    view = queue.backlog
+    if view is None:
+        return replace(service, backlog=queue.jobs if isinstance(queue.jobs, Unknown) else NotAsked())
+    if queue.heartbeats is not None:
+        view = with_running_tasks(view, queue.heartbeats, service.instances)
+    return replace(service, backlog=Known(view))
 
 
 def _without_kubernetes(policies: Sequence[LoadPolicy]) -> dict[str, KubeView]:

@@ -222,10 +222,35 @@ def test_shows_a_bullmq_queue_and_a_plain_list_in_place_of_the_unused_queue(run_
     _, run = run_external
     code, out, _ = run("images")
     assert code == 0
-    assert [line.split()[1:5] for line in out.splitlines()[1:]] == [
+    assert [line.split()[1:5] for line in out.partition("\n\n")[0].splitlines()[1:]] == [
         ["inference", "(BullMQ)", "3", "1"],
         ["celery", "(list)", "2", "unknown"],
     ]
+
+
+@pytest.fixture
+def after(monkeypatch, clock):
+    """Turns an action into a pause of the command that takes so many seconds."""
+    monkeypatch.setattr(SYSTEM_CLOCK, "time", clock.time)
+    return lambda seconds, action: lambda: (action(), clock.advance(seconds))
+
+
+def test_shows_the_rates_and_the_oldest_wait_of_a_backlog(run_external, sleeps, after):
+    client, run = run_external
+    sleeps.append(after(2, lambda: (client.lpop("celery"), client.rpush("celery", "c", "d", "e"))))
+    assert run("--queue=celery")[1].splitlines()[-4:] == [
+        "Tasks in models/images celery:",
+        "  arrivals 1.5/s",
+        "  departures 0.5/s",
+        "  oldest wait at least 2 s",
+    ]
+
+
+def test_names_the_likely_key_of_an_empty_backlog(run_external):
+    client, run = run_external
+    client.rename("celery", "rq:queue:celery")
+    code, _, err = run("--queue=celery")
+    assert (code, 'use `backlog: {rq: "celery"}`' in err) == (0, True)
 
 
 def test_a_paused_bullmq_queue_keeps_its_backlog(run_external):
@@ -244,8 +269,11 @@ def test_an_external_queue_that_cannot_be_read_is_not_empty(run_external):
     assert "cannot read the Redis list celery" in err
 
 
-def test_watches_external_queues(run_external, sleeps):
+def test_watches_external_queues(run_external, sleeps, after):
     client, run = run_external
-    sleeps.extend([lambda: client.lpop("celery"), interrupt])
+    sleeps.extend([after(2, lambda: client.lpop("celery")), interrupt])
     lines = run("--watch", "--queue=celery")[1].splitlines()
-    assert lines == [f"models/images celery (list): backlog {items}, running unknown" for items in (2, 1)]
+    assert [line.removeprefix("models/images celery (list): ") for line in lines] == [
+        "backlog 2, running unknown",
+        "backlog 1, running unknown, arrivals 0.0/s, departures 0.5/s, oldest wait at least 2 s",
+    ]

@@ -17,6 +17,7 @@ from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.queue import dead_letters, jobs
 from trimtab_controller.commands.queue.queues import QueueName, Queues
 from trimtab_controller.commands.queue.text import (
+    format_backlog_details,
     format_external_progress,
     format_progress,
     format_running,
@@ -131,17 +132,20 @@ def _set_pause(queues: Queues, names: list[QueueName], arguments: argparse.Names
 
 def _show(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool, must_exist: bool) -> int:
     """Print each queue's figures and running jobs once. Return the exit code, which is 1 if one cannot be read."""
-    external = queues.find_external(clock).read()
+    external_queues = queues.find_external(clock)
+    external = external_queues.read()
     if must_exist and not names and not external:
         raise TrimtabError(queues.describe_none())
     names = [name for name in names if not (external and queues.is_replaced(name))]
     meter = QueueMeter()
     readings = [queues.open(name).inspect() for name in names]
-    if any(seen.in_flight or seen.waiting or seen.delayed for seen in readings):
+    has_backlog = any(summary.has_unmeasured_tasks for summary in external)
+    if has_backlog or any(seen.in_flight or seen.waiting or seen.delayed for seen in readings):
         for name, seen in zip(names, readings, strict=True):
             meter.summarize(*name, seen)
         clock.sleep(MEASURE_SECONDS)
         readings = [queues.open(name).inspect() for name in names]
+        external = external_queues.read()
     rows = [
         (meter.summarize(*name, seen, queues.count_ended(name)), seen.running)
         for name, seen in zip(names, readings, strict=True)
@@ -153,13 +157,15 @@ def _show(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool
     elif rows or external:
         sections = [format_summaries([summary for summary, _ in rows], external)]
         sections += filter(None, (format_states(summary) for summary, _ in rows))
+        sections += filter(None, map(format_backlog_details, external))
         sections += [format_running(summary, running) for summary, running in rows if running]
         print_safe("\n\n".join(sections))
     else:
         print_safe(queues.describe_none())
     problems = [one_line(f"trimtab: {summary.problem}") for summary in external if summary.problem]
-    for problem in problems:
-        print_safe(problem, sys.stderr)
+    warnings = [one_line(f"{summary.policy}: warning: {text}") for summary in external for text in summary.warnings]
+    for line in (*warnings, *problems):
+        print_safe(line, sys.stderr)
     return 1 if problems else 0
 
 

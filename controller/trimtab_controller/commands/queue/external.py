@@ -1,8 +1,8 @@
-"""Reads the BullMQ queues and plain lists that the policies name, for `trimtab queue`."""
+"""Reads the BullMQ queues and backlogs that the policies name, for `trimtab queue`."""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
 import redis as redis_py
@@ -13,13 +13,14 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.queue_summary import QueueSummary
 from trimtab_common.settings import Settings
 from trimtab_controller.clients.bullmq import output_of
+from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.snapshot import known
 from trimtab_controller.observe.bullmq import BullMqReader
 from trimtab_controller.observe.external_queue import ExternalQueue, ExternalQueueReader
-from trimtab_controller.observe.plain_list import PlainListReader
+from trimtab_controller.observe.plain_list import BacklogReader
 
 BULLMQ = "BullMQ"
-LIST = "list"
+BACKLOG = "backlog"
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +29,9 @@ class ExternalSummary:
 
     Args:
         problem: why it cannot be read; empty if it can.
+        deferred: the tasks that are not due, which `backlog` leaves out.
+        arrivals_per_second: like the departures, without the tasks that came and went between two readings.
+        oldest_wait_seconds: how long the oldest task has been seen to wait.
     """
 
     policy: str
@@ -37,6 +41,18 @@ class ExternalSummary:
     running: int | None = None
     paused: bool | None = None
     problem: str = ""
+    prefetched: int | None = None
+    deferred: int | None = None
+    arrivals_per_second: float | None = None
+    departures_per_second: float | None = None
+    oldest_wait_seconds: float | None = None
+    why_only_length: str = ""
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def has_unmeasured_tasks(self) -> bool:
+        """Whether a second reading would add the rates and the wait of a backlog."""
+        return self.kind != BULLMQ and bool(self.backlog) and not self.why_only_length
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields of Trimtab's own queues too, as null."""
@@ -47,7 +63,7 @@ def name_external_queues(policy: LoadPolicy) -> dict[str, str]:
     """Return the names of a policy's external queues, by kind."""
     output = output_of(policy)
     backlog = policy.spec.backlog
-    return ({BULLMQ: output.queue} if output else {}) | ({LIST: ", ".join(backlog.names)} if backlog else {})
+    return ({BULLMQ: output.queue} if output else {}) | ({BACKLOG: ", ".join(backlog.names)} if backlog else {})
 
 
 class ExternalQueues:
@@ -66,7 +82,7 @@ class ExternalQueues:
         self._clock = clock
         self._readers: dict[str, ExternalQueueReader[Any]] = {
             BULLMQ: BullMqReader(settings, redis, clock),
-            LIST: PlainListReader(settings, redis, clock),
+            BACKLOG: BacklogReader(settings, redis, clock, watches=False),
         }
         for reader in self._readers.values():
             closing.callback(reader.close)
@@ -76,18 +92,41 @@ class ExternalQueues:
         summaries = []
         for kind, reader in self._readers.items():
             policies = [policy for policy, its_kind in self._selected if its_kind == kind]
-            reader.start(policies, self._clock.time(), counts_attempts=False)
+            reader.start(policies, self._clock.time(), measures_flow=kind == BACKLOG)
             queues = reader.results(policies, Deadline.after(self._timeout_seconds, self._clock))
             summaries += [_summarize(policy, kind, queues[policy.key]) for policy in policies]
         return summaries
 
 
 def _summarize(policy: LoadPolicy, kind: str, queue: ExternalQueue) -> ExternalSummary:
-    """Convert one reading. A plain list has no record of the items that are being worked on."""
+    """Convert one reading."""
     name = name_external_queues(policy)[kind]
+    if kind == BACKLOG and policy.spec.backlog is not None:
+        kind = policy.spec.backlog.kind
     jobs = known(queue.jobs)
     if jobs is None:
         return ExternalSummary(policy.key, name, kind, problem=str(queue.problem))
     backlog = jobs.depth + (queue.paused_jobs or 0)
-    running = None if kind == LIST else jobs.in_flight
-    return ExternalSummary(policy.key, name, kind, backlog, running, paused=queue.paused_jobs is not None)
+    summary = ExternalSummary(policy.key, name, kind, backlog, jobs.in_flight, paused=queue.paused_jobs is not None)
+    if queue.backlog is None:
+        return summary
+    return replace(_with_details(summary, queue.backlog), warnings=tuple(queue.warnings.values()))
+
+
+def _with_details(summary: ExternalSummary, view: BacklogView) -> ExternalSummary:
+    """Add what Redis shows of a backlog besides its size."""
+    summary = replace(
+        summary,
+        running=view.running,
+        prefetched=view.prefetched,
+        deferred=view.scheduled,
+        oldest_wait_seconds=view.oldest_wait_seconds,
+        why_only_length=view.why_only_length,
+    )
+    if view.flow is None or view.arrived is None:
+        return summary
+    return replace(
+        summary,
+        arrivals_per_second=view.arrived / view.flow.seconds,
+        departures_per_second=view.flow.departed / view.flow.seconds,
+    )

@@ -74,8 +74,30 @@ def _format_external_row(summary: ExternalSummary) -> tuple[str | None, ...]:
 def format_external_progress(summary: ExternalSummary) -> str:
     """Format a BullMQ queue or a plain list as one line of a watch."""
     counts = f"backlog {_format_count(summary.backlog)}, running {_format_count(summary.running)}"
-    state = summary.problem or (f"{counts}, paused" if summary.paused else counts)
+    details = ["paused"] if summary.paused else _describe_backlog(summary)
+    state = summary.problem or "; ".join([", ".join([counts, *details]), *summary.warnings])
     return one_line(f"{summary.policy} {summary.queue} ({summary.kind}): {state}")
+
+
+def format_backlog_details(summary: ExternalSummary) -> str:
+    """Format the parts, the rates and the oldest wait of a backlog. It is empty if there is nothing to say."""
+    details = _describe_backlog(summary)
+    title = f"Tasks in {summary.policy} {summary.queue}:"
+    return "\n  ".join(map(one_line, [title, *details])) if details else ""
+
+
+def _describe_backlog(summary: ExternalSummary) -> list[str]:
+    """Say what is known of a backlog's tasks besides their number."""
+    counts = {"prefetched": summary.prefetched, "not due yet": summary.deferred}
+    details = [f"{count:,} {kind}" for kind, count in counts.items() if count]
+    if summary.why_only_length:
+        details.append(f"rates and wait unknown: {summary.why_only_length}")
+    if summary.backlog and summary.arrivals_per_second is not None:
+        details.append(f"arrivals {summary.arrivals_per_second:,.1f}/s")
+        details.append(f"departures {summary.departures_per_second:,.1f}/s")
+    if summary.oldest_wait_seconds:
+        details.append(f"oldest wait at least {format_duration(summary.oldest_wait_seconds)}")
+    return details
 
 
 def _format_count(count: int | None) -> str:

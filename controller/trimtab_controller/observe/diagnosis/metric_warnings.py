@@ -1,6 +1,6 @@
 """The current warnings about metrics that probably mislead, or that vanish under load."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from math import inf
 
 from trimtab_common.policy.schema import LoadPolicy
@@ -33,7 +33,12 @@ class MetricWarnings:
         self._last_seen_at: dict[tuple[str, str], float] = {}
 
     def update(
-        self, policy: LoadPolicy, service: ServiceSnapshot, metrics: PolicyMetrics, namesake_length: int = 0
+        self,
+        policy: LoadPolicy,
+        service: ServiceSnapshot,
+        metrics: PolicyMetrics,
+        namesake_length: int = 0,
+        backlog_warnings: Mapping[str, str] | None = None,
     ) -> None:
         """Replace a policy's warnings with those of this tick. `namesake_length` is that of `RedisView`."""
         timeouts = warn_scrape_timeouts(policy, service.instances)
@@ -44,6 +49,7 @@ class MetricWarnings:
             "counter resets": warn_counter_resets(policy, service, metrics.counter_resets),
             "store lag": warn_store_lag(service),
             "unnamed list": warn_unnamed_list(policy, namesake_length),
+            **{subject: f"{policy.key}: warning: {text}" for subject, text in (backlog_warnings or {}).items()},
         }
         warnings = {subject: text for subject, text in by_subject.items() if text is not None}
         self._current[policy.key] = [*warnings.values()]

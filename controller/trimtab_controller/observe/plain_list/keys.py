@@ -1,0 +1,98 @@
+"""Translate a `backlog` into the keys of its queues, with the templates in `frameworks.toml`."""
+
+import re
+import tomllib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from importlib.resources import files
+from typing import Any
+
+from trimtab_common.policy.base import Backlog
+
+FRAMEWORKS: dict[str, dict[str, Any]] = tomllib.loads(
+    files(__package__).joinpath("frameworks.toml").read_text(encoding="utf-8")
+)
+PLAIN = "list"
+_LIST_COMMANDS = ("llen", "lindex", "eval_ro")
+_SLEEP_COMMANDS = ("watch", "multi", "exec")
+
+
+@dataclass(frozen=True, slots=True)
+class QueueKeys:
+    """The keys of one queue. A key that its framework does not have is empty.
+
+    Args:
+        has_countdowns: whether the lists also hold tasks that are not due.
+        prefetched_hash: the tasks that workers hold, of all queues. Each ends with its queue's name.
+        scheduled_set: a sorted set of tasks, by their due time.
+        delayed_list: the ids in `delayed_hash` that no worker holds yet.
+        delayed_hash: tasks with a due time inside them.
+        running_set: a sorted set of running tasks, by the time at which they count as abandoned.
+        unfinished_hash: the tasks in the list, and those that workers have taken from it.
+        heartbeat_channel: where workers publish how many tasks they run.
+        declaration: a key that shows that the queue is in use, even while it is empty.
+    """
+
+    framework: str
+    name: str
+    main_list: str
+    acl_patterns: tuple[str, ...]
+    acl_commands: tuple[str, ...]
+    priority_lists: tuple[str, ...] = ()
+    has_countdowns: bool = False
+    prefetched_hash: str = ""
+    scheduled_set: str = ""
+    delayed_list: str = ""
+    delayed_hash: str = ""
+    running_set: str = ""
+    unfinished_hash: str = ""
+    heartbeat_channel: str = ""
+    declaration: str = ""
+
+    @property
+    def lists(self) -> tuple[str, ...]:
+        """The lists from which workers take tasks."""
+        return self.main_list, *self.priority_lists
+
+
+def build_keys(framework: str, name: str, prefix: str | None = None, database: int = 0) -> QueueKeys:
+    """Return the keys of a framework's queue."""
+    templates = dict(FRAMEWORKS[framework])
+    templates.pop("recognized_by", None)
+    default_prefix = templates.pop("default_prefix")
+
+    def fill(template: Any) -> Any:
+        if isinstance(template, list):
+            return tuple(map(fill, template))
+        if isinstance(template, str):
+            return template.format(prefix=prefix or default_prefix, name=name, database=database)
+        return template
+
+    return QueueKeys(framework, name, **{field: fill(template) for field, template in templates.items()})
+
+
+def recognize(key: str) -> tuple[str, str]:
+    """Return the framework to which a list's key belongs, and the queue's name there."""
+    for framework, templates in FRAMEWORKS.items():
+        if "recognized_by" in templates and (match := re.fullmatch(templates["recognized_by"], key)):
+            return framework, match["name"]
+    return PLAIN, key
+
+
+def keys_of(backlog: Backlog, database: int = 0) -> tuple[QueueKeys, ...]:
+    """Return the keys of each queue of a backlog."""
+    if backlog.kind == PLAIN:
+        return tuple(build_keys(*recognize(key), database=database) for key in backlog.names)
+    return tuple(build_keys(backlog.kind, name, backlog.prefix, database) for name in backlog.names)
+
+
+def describe_acl(queues: Sequence[QueueKeys], *, sleeps: bool) -> str:
+    """Return the ACL selector that allows every read of these queues."""
+    rules = [f"%R~{pattern}" for queue in queues for pattern in queue.acl_patterns]
+    commands = [*_LIST_COMMANDS, *(command for queue in queues for command in queue.acl_commands)]
+    if sleeps:
+        channels = [f"&{queue.heartbeat_channel}" for queue in queues if queue.heartbeat_channel]
+        rules += channels
+        commands += [*_SLEEP_COMMANDS, "subscribe"] if channels else _SLEEP_COMMANDS
+    rules += [f"+{command}" for command in commands]
+    return f"({' '.join(dict.fromkeys(rules))})"
