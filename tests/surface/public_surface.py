@@ -320,8 +320,8 @@ def _takes_as_much(now: str, before: str) -> bool:
     """Return whether all that was accepted still is. A field may gain types or become optional."""
     new_types, *new_suffix = re.split(r"( default .*|, required)$", now, maxsplit=1)
     old_types, *old_suffix = re.split(r"( default .*|, required)$", before, maxsplit=1)
-    if ", required" in old_suffix and not new_suffix:
-        old_suffix = []
+    if ", required" in old_suffix:  # every old use gives a value, so no default can affect it
+        old_suffix = new_suffix
     return new_suffix == old_suffix and all(
         any(_type_takes_as_much(new, old) for new in new_types.split(" or ")) for old in old_types.split(" or ")
     )

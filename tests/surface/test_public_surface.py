@@ -47,6 +47,12 @@ def test_a_field_may_gain_types_but_not_lose_or_narrow_them(now, is_break):
     assert bool(breaks({"f": "integer minimum 1 or null default 2"}, {"f": now})) is is_break
 
 
+def test_a_required_field_may_gain_a_default_but_not_the_reverse():
+    required = {"f": "string, required"}
+    optional = {"f": "string default null"}
+    assert (list(breaks(required, optional)), list(breaks(optional, required))) == ([], ["f"])
+
+
 @pytest.mark.parametrize(
     ("name", "is_shown"),
     [
