@@ -51,6 +51,21 @@ def test_a_task_that_waited_before_the_first_reading_is_not_called_on_time():
     assert [slo_status(plan.level)[0] for plan in (of_unknown_age, arrived_later)] == ["unknown", "kept"]
 
 
+@pytest.mark.parametrize(("seconds", "status"), [(30.0, "kept"), (90.0, "over")])
+def test_a_first_reading_takes_the_wait_of_the_previous_evaluation_once(seconds, status):
+    controller = watched()
+    controller.tick(bare_workers(), **readings(5, flow=FLOW, oldest_wait_seconds=seconds))
+    first, second = (slo_status(controller.tick(bare_workers(), **readings(5)).level) for _ in range(2))
+    assert (first[0], second[0]) == (status, "unknown")
+    assert "from the previous evaluation" in first[1]
+
+
+@pytest.mark.parametrize(("kind", "status"), [("celery", "unknown"), ("list", "kept")])
+def test_the_length_alone_does_not_show_that_no_celery_task_waits(kind, status):
+    plan = watched(backlog={kind: "tasks"}).tick(bare_workers(), **readings(why_only_length="NOPERM"))
+    assert slo_status(plan.level)[0] == status
+
+
 def test_the_assumed_target_is_judged_and_named_as_the_default():
     plan = watched(slo={}).tick(bare_workers(), **readings(5, flow=FLOW, oldest_wait_seconds=90.0))
     assert slo_report(plan.level)["explanation"].startswith("oldest wait 90 s, default target 60 s: violated")

@@ -25,7 +25,7 @@ MAX_IDLE_RATIO = 0.03
 
 
 def track_backlog(
-    service: ServiceSnapshot, serving: Sequence[Member], before: BacklogHistory | None
+    spec: Spec, service: ServiceSnapshot, serving: Sequence[Member], before: BacklogHistory | None
 ) -> BacklogHistory | None:
     """Return the history with this tick added; None without a readable backlog."""
     backlog = known(service.backlog)
@@ -35,7 +35,21 @@ def track_backlog(
     history = before or BacklogHistory(service.at, slots, service.at)
     if backlog.flow is None:
         history = replace(history, followed_since=service.at)
-    return history if slots == history.slots else replace(history, slots=slots, slots_since=service.at)
+    if slots != history.slots:
+        history = replace(history, slots=slots, slots_since=service.at)
+    return replace(history, wait_seconds=_measure_wait(spec, backlog, service.at - history.followed_since))
+
+
+def _measure_wait(spec: Spec, backlog: BacklogView, followed_seconds: float) -> float | None:
+    """Return the oldest task's wait; None if it is unknown, or only a lower bound within the target."""
+    if not backlog.waiting:
+        hides_prefetched = backlog.why_only_length and spec.backlog is not None and spec.backlog.kind == "celery"
+        return None if hides_prefetched else 0.0
+    seconds = backlog.oldest_wait_seconds
+    if seconds is None:
+        return None
+    was_seen_arriving = seconds < followed_seconds - spec.interval / 2.0
+    return seconds if was_seen_arriving or seconds > spec.slo.latency else None
 
 
 def _count_busy_slots(serving: Sequence[Member]) -> int:
@@ -45,7 +59,9 @@ def _count_busy_slots(serving: Sequence[Member]) -> int:
     return slots if all(abs(count - slots) <= MAX_IDLE_RATIO * slots for count in running) else 0
 
 
-def judge_oldest_wait(spec: Spec, service: ServiceSnapshot, history: BacklogHistory | None) -> tuple[Objective, ...]:
+def judge_oldest_wait(
+    spec: Spec, service: ServiceSnapshot, history: BacklogHistory | None, before: BacklogHistory | None
+) -> tuple[Objective, ...]:
     """Return the objectives of workers without metrics. The latency target applies to the oldest task's wait."""
     slo = spec.slo
     objective = Objective(LATENCY, slo.latency, statistic=OLDEST_WAIT, is_default=not slo.sets(LATENCY))
@@ -53,21 +69,24 @@ def judge_oldest_wait(spec: Spec, service: ServiceSnapshot, history: BacklogHist
     backlog = known(service.backlog)
     if backlog is None or history is None:
         return objective, *errors
-    followed_seconds = service.at - history.followed_since
-    return _judge_wait(objective, backlog, followed_seconds - spec.interval / 2.0), *errors
+    return _judge_wait(objective, backlog, history, before), *errors
 
 
-def _judge_wait(objective: Objective, backlog: BacklogView, max_known_seconds: float) -> Objective:
-    """Judge the oldest wait, which is only a lower bound if the task was there before the backlog was followed."""
-    if not backlog.waiting:
-        is_idle = backlog.was_touched is False and not backlog.running
-        return objective if is_idle else replace(objective, measured=0.0, violated=False, note=ONLY_THE_WAIT)
-    seconds = backlog.oldest_wait_seconds
-    if seconds is not None and seconds > objective.target:
-        return replace(objective, measured=seconds, violated=True, note=ONLY_THE_WAIT)
-    if seconds is not None and seconds < max_known_seconds:
-        return replace(objective, measured=seconds, violated=False, note=ONLY_THE_WAIT)
-    why = backlog.why_only_length or "the oldest was there before Trimtab began to follow them"
+def _judge_wait(
+    objective: Objective, backlog: BacklogView, history: BacklogHistory, before: BacklogHistory | None
+) -> Objective:
+    """Judge the oldest wait. A process's first reading, as that of `plan`, has none, so the leader's last stands in."""
+    if backlog.was_touched is False and not (backlog.waiting or backlog.running):
+        return objective
+    seconds = history.wait_seconds
+    note = ONLY_THE_WAIT
+    is_first_reading = backlog.flow is None and not backlog.why_only_length
+    if seconds is None and is_first_reading and before is not None:
+        seconds = before.wait_seconds
+        note = f"{ONLY_THE_WAIT}, and is from the previous evaluation"
+    if seconds is not None:
+        return replace(objective, measured=seconds, violated=seconds > objective.target, note=note)
+    why = backlog.why_only_length or "the oldest task was there before Trimtab began to follow the backlog"
     return replace(objective, note=f"{backlog.waiting:,} waiting, for an unknown time: {why}")
 
 
