@@ -6,7 +6,7 @@ from lab.simulations.life_cycle.player import play
 from lab.simulations.life_cycle.scenes import Event, LifeCycleScene, draw_scene
 from trimtab_controller.act.bullmq import OutputWriter
 from trimtab_controller.act.limit_release import LimitRelease
-from trimtab_controller.decide.replicas.plan import keda_metric, scale_to_zero
+from trimtab_controller.decide.replicas.plan import keda_metric, scale_to_zero, usage
 
 REQUEST = Event(600, "requests", 20, "1")
 SURGE = [Event(at, "requests", 20, "12") for at in range(100, 400, 20)]
@@ -41,7 +41,7 @@ def test_a_service_sleeps_and_wakes_as_often_whoever_sets_its_replicas(trigger):
             (PAUSE, *SURGE),
             "pause",
         ),
-        (scale_to_zero, "_evidence_of_use", lambda *_, **__: None, (REQUEST,), "starved"),
+        (usage, "_evidence_of_requests", lambda *_, **__: None, (REQUEST,), "starved"),
         (keda_metric, "may_sleep", lambda _: False, (), "awake"),
     ],
     ids=["stopped", "pause", "starved", "awake"],

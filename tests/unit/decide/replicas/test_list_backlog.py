@@ -117,5 +117,6 @@ def test_an_empty_list_permits_sleep_only_if_the_servers_show_no_running_work(le
     controller = Controller(policy(backlog=BACKLOG, scaling=SCALING | {"minReplicas": 0, "idleAfter": "1m"}))
     extra = {} if in_flight is None else {Signal.IN_FLIGHT: in_flight}
     server = instance("a", rate=0.0, latency=None, errors=None, extra=extra)
+    controller.tick([instance("a", extra=extra)], queue=listed(0), callers=Known(Callers()))  # tasks are counted
     controller.show([server], 2, queue=listed(length), callers=Known(Callers()))
     assert any(plan.scale is not None and plan.scale.after == 0 for plan in controller.plans) == sleeps

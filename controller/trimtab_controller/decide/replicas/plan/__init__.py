@@ -6,7 +6,8 @@
    restored without these limits (`protection`). `hpa_plan` turns the result into one write.
 4. Lower the replicas directly if the HPA cannot (`resize`, within its `stated_behavior`), or name the targets that keep
    too many (`surplus`).
-5. Override that plan to stop an idle service, or to wake it (`scale_to_zero`).
+5. Override that plan to stop an idle service, or to wake it (`scale_to_zero`). `usage` and `backlog_usage` say whether
+   it is idle.
 
 The same floors also go to KEDA (`keda_metric`) and to a GPU pool (`pool_request`).
 """

@@ -9,20 +9,18 @@ last write: the workload's replicas, or the number that KEDA reads.
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from math import ceil, fsum
+from math import ceil
 
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.schema import Mode
 from trimtab_common.scaler_kinds import HPA
-from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling
 from trimtab_controller.decide.replicas.measure import warmup
-from trimtab_controller.decide.replicas.plan import keda_metric, preconditions
+from trimtab_controller.decide.replicas.plan import backlog_usage, keda_metric, preconditions, usage
 from trimtab_controller.decide.replicas.plan.guards import MIN
 from trimtab_controller.decide.replicas.plan.hpa_plan import with_hold
 from trimtab_controller.decide.replicas.size import due_jobs, schedule
 from trimtab_controller.decide.replicas.size.floor import Floor, highest_floor
-from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.hpa_documents import sleep_marks
 from trimtab_controller.hpa_documents.parse import ASLEEP
@@ -34,21 +32,16 @@ from trimtab_controller.model.replicas_state import (
     IdleState,
     RecentDemandState,
     ReplicasState,
-    RequestCount,
     SleepRecord,
+    SleepState,
 )
 from trimtab_controller.model.snapshot import HpaView, Known, Unknown, known
 
 REPLICAS = "replicas"
 MAX_ATTEMPTS = 4
 """The consecutive ticks in which stopping or waking a workload is attempted before giving up."""
-UNKNOWN_CALLERS = "whether somebody waits for a server"
-MIN_IN_FLIGHT = 0.5
-"""Clients' counts are fractional, so less than half a request counts as none."""
 MIN_NOTICE_SECONDS = 2.0
 """The least time for clients to learn of a sleep, since a tick out of turn may come just before a regular one."""
-RATE_MEMORY_WINDOWS = 2.0
-"""A rate that lasts for this many windows after the last counted request shows requests that nothing counts."""
 UNDONE_SECONDS = 60.0
 """A sleep that ends within this time and two intervals counts as reverted.
 A longer time would also warn about deliberate starts."""
@@ -58,6 +51,7 @@ def plan_sleep_and_wake(
     view: ServiceView, state: ReplicasState, plan: Plan, warm_up_seconds: float
 ) -> tuple[Plan, ReplicasState]:
     """Override the autoscaler's plan to scale to zero and back, where the policy has `idleAfter`."""
+    state = backlog_usage.track_counted_tasks(view, state)
     plan, state = _plan_life_cycle(view, state, plan, warm_up_seconds)
     plan = replace(plan, desired_replicas=keda_metric.limit_desired(view, plan.desired_replicas))
     state = keda_metric.track_zero(view, state, plan.desired_replicas)
@@ -181,15 +175,15 @@ def _plan_while_running(
     plan: Plan, view: ServiceView, rules: Scaling, state: ReplicasState, scheduled: Floor | None
 ) -> tuple[Plan, ReplicasState]:
     """Track how long a running service has been idle, and let it fall asleep after `idleAfter`."""
-    missing = _missing_usage_data(view)
-    count = None if missing or scheduled is not None else _count_requests(view)
-    quiet_since = _quiet_since(view, state, count)
-    use_evidence = _evidence_of_use(view) if quiet_since is None else None
+    missing = usage.describe_missing_data(view, state)
+    count = None if missing or scheduled is not None else usage.count_requests(view)
+    quiet_since = usage.find_quiet_since(view, state, count)
+    use_evidence = usage.evidence_of_use(view) if quiet_since is None else None
     before = state.idle or (None if quiet_since is None else IdleState(quiet_since, quiet_since))
-    idle = None if use_evidence is not None or scheduled is not None else _track_idle_time(view, before, missing)
+    idle = None if use_evidence is not None or scheduled is not None else _track_idle_time(view, state, before, missing)
     state = replace(state, request_count=count)
-    if missing and use_evidence is None and rules.idleAfter is not None and not view.none_ready:
-        plan = _with_hold(plan, Code.MissingData(what=missing))
+    if rules.idleAfter is not None and not view.none_ready:
+        plan = _with_hold(plan, _why_awake_without_work(use_evidence, missing))
     if idle is None or rules.idleAfter is None or view.hpa is None or not keda_metric.may_sleep(view):
         return _keep_one_replica(plan), replace(state, idle=None)
     idle_seconds = max(view.service.metrics_at - idle.since, 0.0)  # a late store does not show the rest yet
@@ -218,6 +212,13 @@ def _plan_while_running(
     if has_failed:
         return plan, replace(keda_metric.back_off(view, state), idle=None)
     return plan, replace(state, idle=replace(idle, announced_ticks=announced_ticks))
+
+
+def _why_awake_without_work(use_evidence: Reason | None, missing: str) -> Reason | None:
+    """Return why a service does not count as idle although nothing seems to wait or run; None otherwise."""
+    if use_evidence is not None:
+        return use_evidence if use_evidence.code is Code.TasksScheduled else None
+    return Code.MissingData(what=missing) if missing else None
 
 
 def _fall_asleep(
@@ -289,7 +290,7 @@ def _plan_at_zero(
     """Wake the workload when it is needed, if Trimtab put it to sleep. Under KEDA, only publish the number."""
     hpa = view.hpa
     pause = parse_pause(None if hpa is None else hpa.paused, view.now)
-    reason = _evidence_of_use(view) or (None if scheduled is None else scheduled.reason)
+    reason = usage.evidence_of_need(view) or (None if scheduled is None else scheduled.reason)
     reason = reason or (Code.SleepsNoMore() if rules.idleAfter is None else None)
     minimum = 1 if hpa is None else max(1, hpa.spec.min_replicas)
     maximum = rules.max.ceiling if hpa is None else hpa.spec.max_replicas
@@ -308,7 +309,7 @@ def _plan_at_zero(
     if record is not None and _was_replaced(view, record):
         plan = _with_scale_write(plan, view, 0, Code.StillAsleep(), record)
     if not isinstance(view.service.callers, Known):
-        plan = _with_hold(plan, Code.MissingData(what=UNKNOWN_CALLERS))
+        plan = _with_hold(plan, Code.MissingData(what=usage.UNKNOWN_CALLERS))
     elif isinstance(queue := view.service.queue, Unknown):
         plan = _with_hold(plan, Code.MissingData(what=f"whether a job waits ({queue.reason})"))
     seconds = wake_seconds(rules, state)
@@ -334,75 +335,10 @@ def wake_seconds(rules: Scaling, state: ReplicasState) -> float | None:
     return warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
 
 
-def _count_requests(view: ServiceView) -> RequestCount | None:
-    """Add up a pool member's request counters; None if it has open work, or if they could miss a request."""
-    traffic = known(view.service.traffic)
-    if view.policy.gpu_pool is None or traffic is None or not traffic.is_complete:
+def _track_idle_time(view: ServiceView, state: SleepState, before: IdleState | None, missing: str) -> IdleState | None:
+    """Extend the idle period by this tick. A gap in the data restarts it, unless a rate window covers the gap."""
+    if backlog_usage.may_have_missed_task(view, state):
         return None
-    if _evidence_of_use(view, uses_rates=False) is not None:
-        return None
-    totals = traffic.totals
-    counters: list[float | None] = [totals.arrivals, totals.completions, totals.failures]
-    if view.policy.spec.has_signals:  # these also show the requests that bypass the gateways
-        counters += [None if m.seen is None else m.seen.fresh_value(Signal.ARRIVED) for m in view.serving]
-    return None if None in counters else RequestCount(fsum(filter(None, counters)), view.now)
-
-
-def _quiet_since(view: ServiceView, state: ReplicasState, count: RequestCount | None) -> float | None:
-    """Return since when the counters show no request, while rates may still include the last one; None otherwise."""
-    previous = state.request_count
-    if count is None or previous is None or count.total != previous.total:
-        return None
-    since = previous.at if state.idle is None else state.idle.since
-    return since if view.now - since <= RATE_MEMORY_WINDOWS * view.policy.spec.signals.window else None
-
-
-def _evidence_of_use(view: ServiceView, *, uses_rates: bool = True) -> Reason | None:
-    """Return what shows that the service is in use or that a caller waits for it; None if nothing does."""
-    callers, queue = view.service.callers, view.queue
-    if isinstance(callers, Known) and callers.value.wait:
-        return Code.SomebodyWaits()
-    if queue is not None and (queue.depth > 0 or queue.in_flight > 0):
-        return Code.RequestsWaiting(waiting=queue.depth, in_flight=queue.in_flight)
-    if (admission := view.admission) is not None:
-        level = admission.level
-        if level.waiting or level.in_flight or admission.recent.refused or view.low_priority is not None:
-            waiting = level.waiting + level.low_priority_waiting
-            return Code.RequestsWaiting(waiting=waiting, in_flight=level.in_flight + level.low_priority_in_flight)
-    if (traffic := known(view.service.traffic)) is not None and (traffic.open_requests or traffic.transfers):
-        return Code.RequestsWaiting(waiting=traffic.waiting, in_flight=traffic.running + traffic.transfers)
-    by_clients = callers.value.in_flight if isinstance(callers, Known) else 0.0
-    measured = view.serving if uses_rates or view.policy.spec.has_signals else ()  # a gateway's figure is a rate too
-    in_flight = max(by_clients, fsum(m.facts.in_flight or 0.0 for m in measured))
-    if in_flight >= MIN_IN_FLIGHT or (uses_rates and any(m.facts.rate for m in view.serving)):
-        return Code.RequestsWaiting(waiting=0, in_flight=round(in_flight))
-    return None
-
-
-def _missing_usage_data(view: ServiceView) -> str:
-    """Describe the missing data that prevents concluding that the service is idle; empty if there is none."""
-    if not isinstance(view.service.callers, Known):
-        return UNKNOWN_CALLERS
-    if view.policy.spec.backlog is not None and (unseen := _why_running_work_is_unseen(view)):
-        return f"whether an item of the backlog still runs ({unseen})"
-    without_rate = [m.name for m in view.serving if m.facts.rate is None]
-    return "; ".join(view.level.missing) or (
-        f"no fresh request rate from {list_instances(without_rate)}" if without_rate else ""
-    )
-
-
-def _why_running_work_is_unseen(view: ServiceView) -> str:
-    """Describe why the servers' own metrics do not show their running work; empty if they do."""
-    if not view.policy.spec.has_signals:
-        return "the policy has no signals"
-    silent = [m.name for m in view.serving if Signal.IN_FLIGHT not in m.facts.fresh]
-    return f"no fresh inFlight from {list_instances(silent)}" if silent else ""
-
-
-def _track_idle_time(view: ServiceView, before: IdleState | None, missing: str) -> IdleState | None:
-    """Extend the idle period by this tick. A gap in the data restarts it only if the gap is longer than the rate
-    window.
-    """
     max_gap_seconds = max(view.policy.spec.signals.window, 2.0 * view.policy.spec.interval)
     if before is not None and view.now - before.seen_at > max_gap_seconds:
         before = None
