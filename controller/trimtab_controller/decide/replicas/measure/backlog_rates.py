@@ -22,7 +22,7 @@ def update_rates(before: BacklogRates, backlog: BacklogView, ready: int) -> Back
         return before
     expected = before.speed.per_second * ready * flow.seconds
     has_stood = flow.still_listed > 0 or flow.stayed > ready
-    arrived = backlog.waiting - flow.stayed
+    arrived: float = backlog.waiting - flow.stayed
     if not has_stood:  # unseen tasks have filled the rest of the workers' time
         arrived = max(backlog.waiting - flow.before + expected, backlog.waiting)
     arrivals = _add(before.arrivals, arrived, flow.seconds, flow)
