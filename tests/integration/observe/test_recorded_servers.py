@@ -19,6 +19,7 @@ from lab.recordings.server import Reading, Remedy
 from lab.recordings.servers import find_servers
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_common.deadline import Deadline
+from trimtab_common.policy.base import Slo
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.settings import Settings
 from trimtab_common.signals import TOTAL_SIGNALS, Signal
@@ -239,7 +240,7 @@ def test_the_slope_shows_the_arrivals_until_the_scrapes_time_out(view_of, scrape
     for seconds_before in scrapes:
         view = view_of("fastapi-threaded", State.FULL, seconds_before=seconds_before)
         totals = record_totals(view, totals)
-    reading = read_slope(totals, target_seconds=1.0)
+    reading = read_slope(replace(view, policy=view.policy.with_slo(Slo(latency="1s"))), totals)
     assert reading.served_rps == pytest.approx(4.0, rel=0.05)
     assert reading.arriving_rps == pytest.approx(load.clients / load.period_seconds, rel=0.05)
     assert warn_scrape_timeouts(view.policy, view.service.instances) is None

@@ -33,6 +33,7 @@ class SlopeReading(NamedTuple):
 
     Args:
         servers: their number.
+        replicas: the fleet that was ready when the first of their requests arrived.
         arriving_rps: the arrivals of the whole fleet.
         served_rps: what one of them finishes.
         slope: the seconds by which their latency grows in a second.
@@ -40,6 +41,7 @@ class SlopeReading(NamedTuple):
     """
 
     servers: int
+    replicas: int
     arriving_rps: float
     served_rps: float
     slope: float
@@ -61,11 +63,13 @@ class _MeanRequest(NamedTuple):
 def record_totals(view: ServiceView, before: TotalsHistory | None) -> TotalsHistory | None:
     """Return the history with this tick's scrapes and ready replicas; None until a server reports its totals."""
     earlier = before or TotalsHistory({}, ())
-    scrapes = {
-        member.name: _add_scrape(view, earlier.scrapes.get(member.name, ()), latest)
-        for member in view.serving
-        if (latest := _read_totals(view, member)) is not None
-    }
+    scrapes = {}
+    for member in view.serving:
+        totals = earlier.scrapes.get(member.name, ())
+        if (latest := _read_totals(view, member)) is not None:
+            scrapes[member.name] = _add_scrape(view, totals, latest)
+        elif totals:  # its next answer shows what it has done while its scrapes timed out
+            scrapes[member.name] = totals
     return TotalsHistory(scrapes, _add_fleet(view, earlier.fleet)) if scrapes or before else None
 
 
@@ -82,11 +86,13 @@ def recent_throughput(history: TotalsHistory | None, members: Iterable[Member]) 
     return (requests + sqrt(requests)) / fsum(last.at - first.at for first, last in spans)
 
 
-def read_slope(history: TotalsHistory, target_seconds: float) -> SlopeReading | None:
+def read_slope(view: ServiceView, history: TotalsHistory) -> SlopeReading | None:
     """Return the reading of the servers whose mean latency exceeds the target; None if there is no such server."""
+    target_seconds = view.policy.spec.slo.latency
+    answering = (history.scrapes.get(member.name, ()) for member in view.serving if _read_totals(view, member))
     spans = [
         _compare_halves(totals)
-        for totals in history.scrapes.values()
+        for totals in answering
         if len(totals) >= MIN_SCRAPES and _mean_request(*totals[-2:]).seconds > target_seconds
     ]
     if not spans:
@@ -97,6 +103,7 @@ def read_slope(history: TotalsHistory, target_seconds: float) -> SlopeReading | 
     shortest_seconds = serving_seconds / (MAX_OVERRUN * len(spans))
     return SlopeReading(
         servers=len(spans),
+        replicas=_count_ready(history.fleet, min(first.arrived_at for first, _ in spans)),
         arriving_rps=requests / max(arriving_seconds, shortest_seconds),
         served_rps=requests / serving_seconds,
         slope=fsum(last.seconds - first.seconds for first, last in spans) / serving_seconds,
@@ -157,6 +164,10 @@ def _mean_request(before: ScrapeTotals, after: ScrapeTotals) -> _MeanRequest:
         ended_at=(before.at + after.at) / 2.0,
         seconds=(after.seconds - before.seconds) / (after.finished - before.finished),
     )
+
+
+def _count_ready(fleet: Sequence[ReadyReplicas], at: float) -> int:
+    return next((ready for ready in reversed(fleet) if ready.since <= at), fleet[0]).replicas
 
 
 def _share_of_time(fleet: Sequence[ReadyReplicas], start: float, end: float) -> float:

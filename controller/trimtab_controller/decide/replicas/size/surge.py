@@ -11,16 +11,15 @@ from statistics import fmean
 from trimtab_controller.decide.replicas.measure.fleet_load import has_full_window
 from trimtab_controller.decide.replicas.measure.latency_slope import SlopeReading, read_slope
 from trimtab_controller.decide.replicas.measure.load import settling_seconds
-from trimtab_controller.decide.replicas.measure.trial import CLEAR_CHANGE
+from trimtab_controller.decide.replicas.measure.trial import BACKOFF_FACTOR, CLEAR_CHANGE
 from trimtab_controller.decide.replicas.size.demand import STABILIZATION_SECONDS
 from trimtab_controller.decide.replicas.size.floor import Floor, Tick
-from trimtab_controller.decide.replicas.size.overload import UTILISATION_TARGET
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import SurgeCalculation
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.surge_state import SurgeState
 
-DRAINING_UTILISATION = 2 / 3
+DRAINING_UTILISATION = 0.6
 """The share of a full replica's throughput that is planned with. Higher lowers the peak, but drains more slowly."""
 CLEAR_RISE = 1.2
 """A surge exceeds the highest load within the SLO by this factor, beyond two standard errors. Lower reacts to noise."""
@@ -29,7 +28,7 @@ CLEAR_RISE = 1.2
 def track_surge(tick: Tick, before: SurgeState | None) -> SurgeState | None:
     """Begin, continue or end a surge. One that is over is remembered while its spare replicas leave."""
     view, history = tick.view, tick.model.totals
-    reading = None if history is None else read_slope(history, view.policy.spec.slo.latency)
+    reading = None if history is None else read_slope(view, history)
     if before is None:
         return reading and _begin(tick, reading)
     seconds = view.now - before.seen_at
@@ -41,17 +40,16 @@ def track_surge(tick: Tick, before: SurgeState | None) -> SurgeState | None:
 
 
 def _begin(tick: Tick, reading: SlopeReading) -> SurgeState | None:
-    """Return a surge if half of the replicas are late because clearly more arrives than they have ever served."""
+    """Return a surge if half of a fleet has become late because clearly more arrived than it had ever served."""
     capacity, request_cost = tick.model.capacity, tick.model.request_cost
-    replicas = len(tick.view.serving)
-    if capacity is None or 2 * reading.servers < replicas:
+    if capacity is None or 2 * reading.servers < reading.replicas:
         return None
     proven_rps = capacity.highest_served / request_cost
-    has_risen = reading.arriving_rps * (1.0 - 2.0 * reading.error) > CLEAR_RISE * replicas * proven_rps
+    has_risen = reading.arriving_rps * (1.0 - 2.0 * reading.error) > CLEAR_RISE * reading.replicas * proven_rps
     if not has_risen or reading.served_rps < proven_rps:
         return None
     full_rps = max(reading.served_rps, capacity.capacity / request_cost)
-    return SurgeState(tick.view.now, reading.arriving_rps * (1.0 - reading.error), full_rps, reading.slope)
+    return SurgeState(tick.view.now, _read_arrivals(tick.view, reading), full_rps, reading.slope)
 
 
 def _has_other_cause(view: ServiceView, surge: SurgeState, reading: SlopeReading) -> bool:
@@ -63,11 +61,15 @@ def _has_other_cause(view: ServiceView, surge: SurgeState, reading: SlopeReading
 
 
 def _update(view: ServiceView, before: SurgeState, reading: SlopeReading) -> SurgeState:
-    """Return the surge with a new reading, which is as old as the latency, so that punctual replicas overrule it."""
-    arriving_rps = min(reading.arriving_rps * (1.0 - reading.error), _punctual_arrivals(view))
+    """Return the surge with a new reading."""
     # At the end of a backlog, the requests that share a device finish together, faster than it can go on.
     full_rps = max(before.full_rps, reading.served_rps) if reading.slope > 0.0 else before.full_rps
-    return SurgeState(view.now, arriving_rps, full_rps, reading.slope)
+    return SurgeState(view.now, _read_arrivals(view, reading), full_rps, reading.slope)
+
+
+def _read_arrivals(view: ServiceView, reading: SlopeReading) -> float:
+    """Return the fleet's arrivals. A reading is as old as the latency, so punctual replicas overrule it."""
+    return min(reading.arriving_rps * (1.0 - reading.error), _punctual_arrivals(view))
 
 
 def _punctual_arrivals(view: ServiceView) -> float:
@@ -95,7 +97,7 @@ def describe_surge(state: SurgeState | None) -> SurgeCalculation | None:
 
 def capacity_during_surge(tick: Tick, state: SurgeState | None) -> float | None:
     """Return the capacity that the full replicas show. The backlog explains the violation, so no trial has to."""
-    return None if state is None or state.is_over else UTILISATION_TARGET * tick.model.request_cost * state.full_rps
+    return None if state is None or state.is_over else BACKOFF_FACTOR * tick.model.request_cost * state.full_rps
 
 
 def arrivals_during_surge(tick: Tick, state: SurgeState | None) -> float | None:

@@ -13,6 +13,7 @@ from trimtab_controller.clients.state_codec import decode_state, encode_state
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.plan import SurgeCalculation
 from trimtab_controller.model.reason import Code
+from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.snapshot import Known
 from trimtab_controller.model.tick_record import demand_report
 
@@ -30,6 +31,7 @@ class Server:
         self.created_at = created_at
         self.waiting = []  # [arrived at, requests]
         self.scrapes = [(0.0, 0.0)]
+        self.is_silent = False
 
     def serve(self, start, rps, full_rps, delay_seconds):
         finished, seconds = self.scrapes[-1]
@@ -46,6 +48,8 @@ class Server:
         self.scrapes.append((finished, seconds))
 
     def report(self):
+        if self.is_silent:
+            return instance(self.name, **dict.fromkeys(("rate", "cpu", "latency", "errors"), Absent("no series")))
         finished, seconds = self.scrapes[-1]
         finished_before, seconds_before = self.scrapes[-WINDOW_TICKS - 1 :][0]
         rate = (finished - finished_before) / (WINDOW_TICKS * TICK_SECONDS)
@@ -117,7 +121,7 @@ def test_the_plan_explains_a_surge_with_the_slope_and_the_division():
     fleet = Fleet().run(minutes=1, rps=50.0)
     assert demand_report(fleet.surges[-1])["summary"] == (
         "the latency of the full replicas grows by 0.60 s each second, which shows "
-        "47.1 requests/s arriving x 1.50 margin / 10 requests/s per replica = 8 replicas"
+        "47.1 requests/s arriving x 1.67 margin / 10 requests/s per replica = 8 replicas"
     )
     assert Code.Surge in {change.reason.code for plan in fleet.plans for change in plan.changes}
 
@@ -125,7 +129,7 @@ def test_the_plan_explains_a_surge_with_the_slope_and_the_division():
 @pytest.mark.parametrize("rps", [30.0, 50.0, 80.0])
 def test_neither_the_old_latency_nor_the_drain_nor_the_climb_adds_replicas(rps):
     fleet = Fleet().run(minutes=30, rps=rps)
-    assert max(fleet.sizes) <= ceil(1.5 * rps / FULL_RPS)
+    assert max(fleet.sizes) <= ceil(1.67 * rps / FULL_RPS)
     assert rps / FULL_RPS < fleet.sizes[-1] <= ceil(1.5 * rps / FULL_RPS)
     assert not any(server.waiting for server in fleet.servers)
     assert max(work for _, work in fleet.state.replicas.arrivals.rate_history) == pytest.approx(rps, rel=0.02)
@@ -134,7 +138,7 @@ def test_neither_the_old_latency_nor_the_drain_nor_the_climb_adds_replicas(rps):
 
 def test_a_surge_measures_the_capacity_and_starts_no_trial():
     fleet = Fleet().run(minutes=3, rps=50.0)
-    assert fleet.plans[-1].capacity.rps == pytest.approx(0.8 * FULL_RPS)
+    assert fleet.plans[-1].capacity.rps == pytest.approx(0.9 * FULL_RPS)
     assert fleet.state.replicas.capacity.trial is None
 
 
@@ -164,6 +168,21 @@ def test_a_surge_ends_if_its_replicas_are_late_without_being_full():
     fleet = Fleet().run(minutes=6, rps=50.0, total_rps=20.0)
     assert fleet.surges
     assert not isinstance(fleet.plans[-1].demand, SurgeCalculation)
+
+
+def test_servers_that_answer_again_after_a_surge_show_their_capacity_and_start_no_trial():
+    fleet = Fleet()
+    first_servers = list(fleet.servers)
+    for server in first_servers:
+        server.is_silent = True
+    fleet.run(minutes=1, rps=50.0)
+    fleet.bounds = hpa(8, 100).value
+    fleet.run(minutes=5, rps=50.0)
+    for server in first_servers:
+        server.is_silent = False
+    fleet.run(minutes=10, rps=50.0)
+    assert fleet.surges[0].capacity == pytest.approx(FULL_RPS, rel=0.15)
+    assert max(fleet.sizes) <= 10
 
 
 def test_one_late_replica_of_three_is_no_surge():
