@@ -3,7 +3,8 @@
 const OBJECTIVE_TITLES = { ttft: "Time to first token", itl: "Inter-token latency", latency: "End-to-end latency" };
 function objectiveChart(service, objective, serverLines) {
   const fleet = { name: "service", values: service.past[`slo_${objective.name}`], kind: "main", label: "service" };
-  return chart({ title: `${OBJECTIVE_TITLES[objective.name]}, ${objective.statistic}`, now: measuredValue(objective, service), at: service.past.at,
+  const title = isOldestWait(objective) ? "Wait of the oldest task" : `${OBJECTIVE_TITLES[objective.name]}, ${objective.statistic}`;
+  return chart({ title, now: measuredValue(objective, service), at: service.past.at,
     lines: [...serverLines, fleet], slo: objective.target, show: seconds });
 }
 

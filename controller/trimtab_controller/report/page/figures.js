@@ -2,6 +2,7 @@
 
 // The SLO's objectives come from the controller, with their targets, measured values and verdicts.
 const latencyObjectives = (service) => service.slo.objectives.filter((objective) => objective.name !== "errors");
+const isOldestWait = (objective) => objective.statistic === "oldest wait"; // for workers without metrics
 const formatterOf = (objective) => (objective.name === "errors" ? (ratio) => `${Number((ratio * 100).toFixed(2))} %` : seconds);
 const targetText = (objective) => `${objective.is_default ? "default target" : "target"} ${formatterOf(objective)(objective.target)}`;
 function measuredValue(objective, service) {

@@ -35,8 +35,9 @@ function detail(service, now, queues) {
   if (service.standing.is === "kept") top.push(notes.length ? h("p", {}, met) : h("p", { class: "good" }, `No problems. ${met}`));
   top.push(noteList(notes));
   const figures = h("section", { class: "panel figures" }, service.slo.objectives.map((objective) => objectiveFigure(objective, service)), loadFigures(service), capacityFigure(service), demandFigure(service));
+  const hasServerFigures = service.instances.some((row) => row.state || !service.slo.objectives.some(isOldestWait));
   return [...top, figures, charts(service), ...service.gpu_pools.map(gpuPoolPanel),
-    h("div", { class: "stack" }, queuesPanel(queues, false), service.instances.length ? instances(service) : null,
+    h("div", { class: "stack" }, queuesPanel(queues, false), hasServerFigures ? instances(service) : null,
       h("section", { class: "panel" }, h("h2", {}, "Recent changes"), moves.length ? table([["time"], ["change"], ["reason", "long"]], moves, "changes", service.moves.map((move) => `${move.at}/${move.field}`)) : h("p", { class: "soft" }, "None since this process started.")),
       ahead.length ? h("section", { class: "panel" }, h("h2", {}, "Schedules in the next 24 hours"), table([["name"], ["starts"], ["ends"], ["min replicas", "n"]], ahead)) : null)];
 }
