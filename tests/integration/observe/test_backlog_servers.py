@@ -1,0 +1,70 @@
+"""A backlog is measured alike on the oldest supported Redis, on a cluster, and on Valkey if that is installed."""
+
+import shutil
+
+import pytest
+from support.backlog_reading import START, URGENT, celery_task, delay, heartbeat, ids, prefetch, reading
+from support.redis_lab import RedisServer, oldest_redis, until
+from support.redis_topology import shard_of, three_shards
+
+from trimtab_controller.model.backlog import BacklogFlow
+
+pytestmark = pytest.mark.integration
+
+PROGRAMS = {"oldest": oldest_redis(), "installed": "redis-server"}
+if valkey := shutil.which("valkey-server"):
+    PROGRAMS["valkey"] = valkey
+
+
+@pytest.fixture(scope="module", params=[f"{name} {layout}" for name in PROGRAMS for layout in ("server", "cluster")])
+def deployment(request, tmp_path_factory):
+    name, layout = request.param.split()
+    folder = tmp_path_factory.mktemp("broker")
+    if layout == "cluster":
+        with three_shards(folder, replicas=0, program=PROGRAMS[name]) as cluster:
+            yield cluster.url, cluster.client
+    else:
+        with RedisServer(folder, program=PROGRAMS[name]) as server, server.client() as client:
+            yield server.url, client
+
+
+@pytest.fixture
+def broker(deployment):
+    url, client = deployment
+    client.flushall()
+    return url, client
+
+
+def test_celery_is_followed_watched_and_heard_across_slots(broker):
+    url, client = broker
+    assert len({shard_of(key) for key in ("celery", URGENT, "images", "unacked")}) > 1
+    with reading(url, {"celery": ["celery", "images"]}, sleeps=True) as ticks:
+        for key in ("celery", URGENT, "images"):
+            client.lpush(key, *(celery_task() for _ in range(50)))
+        prefetch(client, celery_task(), celery_task(START + 600))
+        ticks.read()
+        client.rpop(URGENT, 40)
+        client.lpush("images", *ids(7))
+        queue = ticks.read()
+        view = queue.backlog
+        assert (view.flow, view.arrived, view.scheduled) == (BacklogFlow(15.0, 151, 110, 1), 7, 1)
+        assert (view.was_touched, view.oldest_wait_seconds, queue.warnings) == (True, 15.0, {})
+        assert ticks.view().was_touched is False
+        heartbeat(client, "celery@a", 3)
+        assert until(lambda: ticks.read().heartbeats) == {"celery@a": 3}
+
+
+def test_due_tasks_of_rq_and_dramatiq_count(broker):
+    url, client = broker
+    client.zadd("rq:scheduled:default", {"due": START - 1, "later": START + 1})
+    delay(client, START - 1, START + 1)
+    with reading(url, {"list": ["rq:queue:default", "dramatiq:default"]}) as ticks:
+        view = ticks.view()
+    assert (view.listed, view.scheduled, view.running) == (2, 2, 0)
+
+
+def test_the_likely_key_is_found(broker):
+    url, client = broker
+    client.rpush("rq:queue:default", "job")
+    with reading(url, {"list": "default"}) as ticks:
+        assert '{rq: "default"}' in ticks.read().warnings["backlog key"]
