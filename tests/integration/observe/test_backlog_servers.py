@@ -63,6 +63,21 @@ def test_due_tasks_of_rq_and_dramatiq_count(broker):
     assert (view.listed, view.scheduled, view.running) == (2, 2, 0)
 
 
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_the_server_accepts_the_advised_acl_and_then_refuses_nothing(tmp_path, program):
+    with RedisServer(tmp_path, program=PROGRAMS[program]) as server, server.client() as client:
+        client.lpush("celery", celery_task())
+        prefetch(client, celery_task())
+        basics = ("on", ">password", "resetchannels", "+@connection", "+cluster|slots", "+info")
+        client.execute_command("ACL SETUSER", "reader", *basics, "~celery", "+llen")
+        with reading(server.url.replace("://", "://reader:password@"), {"list": "celery"}, sleeps=True) as ticks:
+            advice = ticks.read().warnings["backlog access"].rpartition("Redis user: ")[2]
+            client.execute_command("ACL SETUSER", "reader", *advice.split())
+            ticks.read()
+            queue = ticks.read()
+    assert (queue.warnings, queue.backlog.flow, queue.backlog.was_touched) == ({}, BacklogFlow(15.0, 2, 1, 1), False)
+
+
 def test_the_likely_key_is_found(broker):
     url, client = broker
     client.rpush("rq:queue:default", "job")

@@ -36,7 +36,7 @@ class Broker:
     def __init__(self, client: redis_py.Redis) -> None:
         self.client = client
         self.database = int(client.connection_pool.connection_kwargs.get("db", 0))
-        self._has_eval_ro = True
+        self.has_eval_ro = True
 
     def run[Name](self, commands: Mapping[Name, Command]) -> tuple[dict[Name, Any], dict[Name, DependencyError]]:
         """Run the commands in one round trip, and return the replies and the refusals, by the commands' names.
@@ -46,15 +46,15 @@ class Broker:
         """
         pipeline: Any = self.client.pipeline(transaction=False)
         for verb, *arguments in commands.values():
-            pipeline.execute_command("EVAL" if verb == SCRIPT and not self._has_eval_ro else verb, *arguments)
+            pipeline.execute_command("EVAL" if verb == SCRIPT and not self.has_eval_ro else verb, *arguments)
         with redis_errors():
             results = dict(zip(commands, pipeline.execute(raise_on_error=False), strict=True))
         errors = {name: result for name, result in results.items() if isinstance(result, Exception)}
         for name, error in errors.items():
             if not is_refusal(error):
                 raise translate_redis_error(error)
-            if self._has_eval_ro and commands[name][0] == SCRIPT and "unknown command" in str(error):  # Redis 6.2
-                self._has_eval_ro = False
+            if self.has_eval_ro and commands[name][0] == SCRIPT and "unknown command" in str(error):  # Redis 6.2
+                self.has_eval_ro = False
                 return self.run(commands)
         replies = {name: result for name, result in results.items() if name not in errors}
         return replies, {name: translate_redis_error(error) for name, error in errors.items()}

@@ -13,7 +13,7 @@ FRAMEWORKS: dict[str, dict[str, Any]] = tomllib.loads(
     files(__package__).joinpath("frameworks.toml").read_text(encoding="utf-8")
 )
 PLAIN = "list"
-_LIST_COMMANDS = ("llen", "lindex", "eval_ro")
+_LIST_COMMANDS = ("llen", "lindex")
 _SLEEP_COMMANDS = ("watch", "multi", "exec")
 
 
@@ -86,13 +86,16 @@ def keys_of(backlog: Backlog, database: int = 0) -> tuple[QueueKeys, ...]:
     return tuple(build_keys(backlog.kind, name, backlog.prefix, database) for name in backlog.names)
 
 
-def describe_acl(queues: Sequence[QueueKeys], *, sleeps: bool) -> str:
-    """Return the ACL selector that allows every read of these queues."""
-    rules = [f"%R~{pattern}" for queue in queues for pattern in queue.acl_patterns]
-    commands = [*_LIST_COMMANDS, *(command for queue in queues for command in queue.acl_commands)]
+def describe_acl(queues: Sequence[QueueKeys], *, sleeps: bool, has_eval_ro: bool = True) -> str:
+    """Return the ACL rules that allow every read of these queues. Redis 6.2 has neither EVAL_RO nor selectors."""
+    access = "%R" if has_eval_ro else ""
+    script_command = "eval_ro" if has_eval_ro else "eval"
+    rules = [f"{access}~{pattern}" for queue in queues for pattern in queue.acl_patterns]
+    commands = [*_LIST_COMMANDS, script_command, *(command for queue in queues for command in queue.acl_commands)]
     if sleeps:
         channels = [f"&{queue.heartbeat_channel}" for queue in queues if queue.heartbeat_channel]
         rules += channels
         commands += [*_SLEEP_COMMANDS, "subscribe"] if channels else _SLEEP_COMMANDS
     rules += [f"+{command}" for command in commands]
-    return f"({' '.join(dict.fromkeys(rules))})"
+    text = " ".join(dict.fromkeys(rules))
+    return f"({text})" if has_eval_ro else text

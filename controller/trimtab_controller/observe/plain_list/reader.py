@@ -89,7 +89,7 @@ class _Observation:
         refusals = [self._follower.find_refusal(tally), *(listener.refusal for listener in listeners)]
         if not any(refusals):
             return ""
-        acl = describe_acl(self._queues, sleeps=bool(listeners))
+        acl = describe_acl(self._queues, sleeps=bool(listeners), has_eval_ro=self._broker.has_eval_ro)
         return (
             f"Redis refuses some reads of the backlog ({next(filter(None, refusals))}). Trimtab needs them to count "
             f"the tasks beside the list, and to measure the rates and the wait. Add this to its Redis user: {acl}"
