@@ -82,6 +82,12 @@ def test_every_field_survives_a_round_trip_through_json(snapshot, hpa):
     assert asdict(decoded.hpa.value.spec) == asdict(hpa.spec)  # equality ignores target_api
 
 
+def test_a_record_without_a_backlog_still_opens():
+    record = encode_snapshot(vllm_snapshot())
+    record.pop("backlog", None)
+    assert decode_snapshot(record) == vllm_snapshot()
+
+
 def vllm_snapshot(tick=0, *, min_replicas=2, published=None, pods=2, **hpa_fields):
     rate = 2.0 + tick / 4
     signals = {

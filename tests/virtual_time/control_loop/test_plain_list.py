@@ -1,6 +1,7 @@
 """The controller reads a plain Redis list that a policy names, and warns of one that it does not."""
 
 import pytest
+from support.backlog_reading import URGENT, heartbeat
 from test_bullmq_demand import controller, holds, replicas  # noqa: F401 - a fixture
 
 SLEEPING = {"scaleTargetRef": {"name": "chat"}, "minReplicas": 0, "idleAfter": "15s"}
@@ -12,16 +13,38 @@ def start(world, controller):  # noqa: F811 - the imported fixture
     return controller
 
 
-def test_an_item_wakes_the_service_between_two_ticks_and_stays_in_its_list(world, start):
+def run_with_heartbeats(world, ticks, running):
+    for _ in range(ticks):
+        for pod in ("chat-0", "chat-1", "chat-2"):
+            heartbeat(world.redis, f"celery@{pod}", running)
+        world.run_ticks(1)
+
+
+@pytest.mark.parametrize("key", ["celery", URGENT], ids=["ordinary", "with a priority"])
+def test_an_item_wakes_the_service_between_two_ticks_and_stays_in_its_list(world, start, key):
     start()
-    world.run_ticks(4)
+    run_with_heartbeats(world, 4, running=0)
     assert replicas(world) == 0
     for name in [name for name in world.servers if name.startswith("chat")]:
         world.store.delete("pods", world.namespace, name)
     world.run_ticks(1)
-    world.redis.lpush("celery", "task")
+    world.redis.lpush(key, "task")
     world.clock.advance(2)
-    assert (replicas(world), world.redis.llen("celery")) == (1, 1)
+    assert (replicas(world), world.redis.llen(key)) == (1, 1)
+
+
+def test_a_task_that_only_the_heartbeats_show_prevents_sleep(world, start):
+    start()
+    run_with_heartbeats(world, 4, running=1)
+    assert replicas(world) > 0
+
+
+def test_the_likely_key_is_logged_once(world, start):
+    world.redis.lpush("shop:celery", "task")
+    running = start()
+    world.run_ticks(2)
+    (warning,) = running.lines("backlog key")
+    assert 'prefix: "shop:"' in warning["message"]
 
 
 def test_a_key_of_another_type_prevents_sleep_and_a_hold_says_so(world, start):

@@ -2,12 +2,14 @@
 
 import random
 import re
+from pathlib import Path
 
 import pytest
 from support.backlog_reading import START, URGENT, backlog_policy, celery_task, delay, ids, prefetch
 
 from trimtab_controller.model.backlog import BacklogFlow
 from trimtab_controller.observe.plain_list.broker import Broker
+from trimtab_controller.observe.plain_list.keys import build_keys, describe_acl
 
 
 @pytest.mark.parametrize(("push", "pop"), [("lpush", "rpop"), ("rpush", "lpop")])
@@ -173,6 +175,12 @@ def test_the_advised_acl_allows_every_read(broker, follow, user_url, kind, key):
     prefetch(broker, celery_task(), queue="q")
     delay(broker, START, key="dramatiq:q.DQ")
     assert ticks.read().warnings == {}
+
+
+@pytest.mark.parametrize("queue", [("celery", "celery"), ("rq", "default"), ("dramatiq", "default"), ("list", "tasks")])
+def test_the_manual_shows_the_advised_acl(queue):
+    manual = (Path(__file__).parents[4] / "docs/security.md").read_text()
+    assert describe_acl([build_keys(*queue)], sleeps=True) in manual
 
 
 def test_a_plain_list_needs_no_access_to_priority_lists(follow, user_url):
