@@ -69,8 +69,9 @@ class _Observation:
 
     def close(self) -> None:
         """Close the connections that belong to this backlog."""
-        for listener in filter(None, (self._touches, self._heartbeats)):
-            listener.close()
+        for listener in (self._touches, self._heartbeats):
+            if listener is not None:
+                listener.close()
 
     def _check_touches(self, view: BacklogView, tally: Tally) -> bool | None:
         """Return whether a task may have come or gone. One that a worker holds starts without touching a list."""
