@@ -35,15 +35,19 @@ class GrowthState:
 
     Args:
         working_replicas: the fleet that was last seen to take tasks, or to have no backlog.
-        has_moved: whether that was during this backlog.
-        grew_at: when a replica last became ready.
-        departures: by the number of ready replicas, the tasks that such a fleet has started.
+        moved_at: when it took them; None if that was not during this backlog.
+        grew_at: when a replica last became ready during it.
+        sample: the latest departures, until they are enough to judge a fleet by.
+        sample_replica_seconds: the time that all ready replicas have had for those.
+        departures: the earlier samples, by their mean number of ready replicas.
         useful_replicas: set once added replicas have not raised that rate, which was at `judged_at`.
     """
 
     working_replicas: int
-    has_moved: bool = False
-    grew_at: float = 0.0
+    moved_at: float | None = None
+    grew_at: float | None = None
+    sample: TaskCount = TaskCount()
+    sample_replica_seconds: float = 0.0
     departures: dict[int, TaskCount] = field(default_factory=dict)
     useful_replicas: int | None = None
     judged_at: float = 0.0

@@ -9,7 +9,7 @@ from math import exp
 from trimtab_controller.model.backlog import BacklogFlow, BacklogView
 from trimtab_controller.model.backlog_state import BacklogRates, TaskCount
 
-ENOUGH_TASKS = 30.0
+ENOUGH_TASKS = 20.0
 """A rate covers about this many tasks. Fewer take noise for load, and more follow a change later."""
 RATE_SECONDS = 120.0
 """A rate also covers at least this time."""

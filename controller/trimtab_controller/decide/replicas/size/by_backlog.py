@@ -13,13 +13,17 @@ from typing import NamedTuple
 from trimtab_controller.decide.replicas.measure.backlog_rates import ENOUGH_TASKS, update_rates
 from trimtab_controller.decide.replicas.size.backlog_growth import growth_limit, track_growth
 from trimtab_controller.decide.replicas.size.floor import Floor
-from trimtab_controller.model.backlog import BacklogView
+from trimtab_controller.model.backlog import BacklogFlow, BacklogView
 from trimtab_controller.model.backlog_state import BacklogRates, BacklogState, GrowthState, LastingSize
 from trimtab_controller.model.plan import BacklogTerms, DemandCalculation
 from trimtab_controller.model.reason import Code, Reason
 
-WAIT_SHARE = 0.25
+WAIT_SHARE = 0.2
 """The part of the latency target that a backlog may take. Higher saves replicas, but leaves less for the task."""
+DRAIN_SHARE = 0.6
+"""The part of the target for a startup and the rest of a backlog. Higher saves replicas, but leaves less for errors."""
+DRAIN_STARTUP_SHARE = 0.25
+"""A backlog gets at least this share of a startup time to drain. Less starts replicas that find it gone."""
 MARGIN = 0.5
 """The spare replicas, as a multiple of the load's square root. It shrinks as the target allows longer waits."""
 STEP_SHARE = 0.2
@@ -50,6 +54,12 @@ class Workers(NamedTuple):
         """Return how long a task may wait before replicas are added."""
         return WAIT_SHARE * self.target_seconds
 
+    @property
+    def drain_seconds(self) -> float:
+        """Return how long new replicas get for a backlog, once they are ready."""
+        in_time = DRAIN_SHARE * self.target_seconds - self.warm_up_seconds
+        return max(in_time, self.allowed_wait_seconds, DRAIN_STARTUP_SHARE * self.warm_up_seconds)
+
 
 class BacklogSizing(NamedTuple):
     """The replicas for one tick, and the state for the next.
@@ -74,20 +84,23 @@ def size_workers(workers: Workers, backlog: BacklogView, before: BacklogState) -
     """Return the replicas that the arrivals and the backlog need, as far as more replicas can help."""
     if not backlog.listed and backlog.prefetched <= workers.ready:  # each may just be about to start
         return _size_without_backlog(workers, before)
+    waiting_since = workers.now if before.waiting_since is None else before.waiting_since
     state = replace(
         before,
         ready=workers.ready,
-        waiting_since=workers.now if before.waiting_since is None else before.waiting_since,
+        waiting_since=waiting_since,
         rates=update_rates(before.rates, backlog, before.ready),
         growth=track_growth(before.growth, backlog.flow, before.ready, workers.ready, workers.now),
     )
-    if backlog.why_only_length:
+    if backlog.flow is None:
         sizing = _size_by_length(workers, backlog, state)
     elif state.rates.speed.per_second:
         sizing = _size_by_rates(workers, backlog, state)
     else:
-        sizing = _size_without_speed(workers, backlog, state)
-    return _within_limit(sizing, growth_limit(sizing.state.growth, workers.replicas, workers.now))
+        sizing = _size_without_speed(workers, backlog, backlog.flow, state)
+    growth = sizing.state.growth
+    is_stalled = workers.now - (growth.moved_at or waiting_since) > workers.target_seconds + workers.warm_up_seconds
+    return _within_limit(sizing, growth_limit(growth, workers.replicas, workers.now, is_stalled=is_stalled))
 
 
 def _size_without_backlog(workers: Workers, before: BacklogState) -> BacklogSizing:
@@ -117,7 +130,7 @@ def _size_by_rates(workers: Workers, backlog: BacklogView, state: BacklogState) 
     # The backlog by the time that a new replica is ready, beyond what may wait, in seconds of one replica.
     growth_seconds = max(busy_replicas - workers.ready, 0.0) * workers.warm_up_seconds
     excess_seconds = backlog.waiting / speed + growth_seconds - workers.allowed_wait_seconds * workers.ready
-    draining_replicas = max(excess_seconds, 0.0) / max(workers.allowed_wait_seconds, workers.warm_up_seconds)
+    draining_replicas = max(excess_seconds, 0.0) / workers.drain_seconds
     if draining_replicas:
         lasting = _note_shortage(lasting, workers.now)
         kept = for_arrivals if are_arrivals_known else max(lasting.replicas, for_arrivals)
@@ -137,12 +150,14 @@ def _size_by_rates(workers: Workers, backlog: BacklogView, state: BacklogState) 
     )
 
 
-def _size_without_speed(workers: Workers, backlog: BacklogView, state: BacklogState) -> BacklogSizing:
+def _size_without_speed(
+    workers: Workers, backlog: BacklogView, flow: BacklogFlow, state: BacklogState
+) -> BacklogSizing:
     """Double a fleet whose tasks stay for too long. Add one replica if a tick is too long to show the allowed wait."""
-    flow, lasting = backlog.flow, state.lasting
+    lasting = state.lasting
     waited_seconds = workers.now - (state.waiting_since or workers.now)
     replicas = lasting.replicas
-    if flow is not None and waited_seconds > workers.allowed_wait_seconds:
+    if waited_seconds > workers.allowed_wait_seconds:
         if flow.stayed or flow.seconds > workers.allowed_wait_seconds:
             replicas = max(replicas, workers.ready + 1)
             lasting = replace(lasting, replicas=replicas, changed_at=workers.now)
@@ -165,7 +180,7 @@ def _size_by_length(workers: Workers, backlog: BacklogView, state: BacklogState)
             lasting = _note_shortage(lasting, workers.now)
             lasting = replace(lasting, replicas=max(lasting.replicas, ceil(LENGTH_GROWTH * workers.ready)))
     # A length cannot show that nothing leaves.
-    growth = replace(growth, working_replicas=workers.ready, has_moved=True)
+    growth = replace(growth, working_replicas=workers.ready, moved_at=workers.now)
     checkpoint = (workers.now, backlog.waiting) if is_due or is_starting else (checked_at, waiting_before)
     waited_seconds = workers.now - (state.waiting_since or workers.now)
     reason = Code.TasksWait(waiting=backlog.waiting, seconds=waited_seconds, needed=lasting.replicas)
@@ -181,9 +196,9 @@ def _note_shortage(lasting: LastingSize, now: float) -> LastingSize:
     return LastingSize(lasting.replicas + 1, now, min(PATIENCE_FACTOR * lasting.patience_seconds, MAX_PATIENCE_SECONDS))
 
 
-def _within_limit(sizing: BacklogSizing, limit: Floor) -> BacklogSizing:
+def _within_limit(sizing: BacklogSizing, limit: Floor | None) -> BacklogSizing:
     """Lower the floor and the lasting size to a limit."""
-    if sizing.floor.replicas <= limit.replicas:
+    if limit is None or sizing.floor.replicas <= limit.replicas:
         return sizing
     lasting = sizing.state.lasting
     state = replace(sizing.state, lasting=replace(lasting, replicas=min(lasting.replicas, limit.replicas)))
