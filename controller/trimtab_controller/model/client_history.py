@@ -27,14 +27,14 @@ class BacklogHistory:
 
     Args:
         followed_since: the last tick whose waiting tasks were of unknown age.
-        slots: the whole number of tasks that every replica runs now; 0 if there is no such number.
-        slots_since: since when it has stayed the same.
+        slots: the whole number of tasks that all replicas last ran at once; 0 until they have.
+        full_share: the share of the recent ticks in which they ran that number, and hardly any task waited.
         wait_seconds: the oldest task's wait; None if it is not known well enough to judge it.
     """
 
     followed_since: float
     slots: int = 0
-    slots_since: float = 0.0
+    full_share: float = 0.0
     wait_seconds: float | None = None
 
 

@@ -1,5 +1,7 @@
 """The verdict on the workers of a backlog, and the backlog's figures in reports."""
 
+from itertools import cycle, islice
+
 import pytest
 from support.decide.backlog_world import UNREADABLE, bare_policy, bare_workers, readings
 from support.decide.decide_world import instance, policy
@@ -85,14 +87,14 @@ def workers(*running, rate=1.0):
 @pytest.mark.parametrize(
     ("fleet", "minutes", "listed", "status"),
     [
-        pytest.param(workers(1.0, 1.0), 3.25, 0, "unknown", id="full"),
-        pytest.param(workers(3.95, 4.0), 3.25, 0, "unknown", id="full, by the mean in flight"),
+        pytest.param(workers(1.0, 1.0), 4.0, 0, "unknown", id="full"),
+        pytest.param(workers(3.95, 4.0), 4.0, 0, "unknown", id="full, by the mean in flight"),
         pytest.param(workers(1.0, 1.0), 3.0, 0, "kept", id="not for long"),
-        pytest.param(workers(1.0, 0.0), 3.25, 0, "kept", id="one is idle"),
-        pytest.param(workers(0.8, 0.8), 3.25, 0, "kept", id="room to spare"),
-        pytest.param(workers(0.0, 0.0), 3.25, 0, "kept", id="idle at every scrape"),
-        pytest.param(workers(1.0, 1.0, rate=0.01), 3.25, 0, "kept", id="one long task each"),
-        pytest.param(workers(1.0, 1.0), 3.25, 1, "kept", id="a short wait is visible"),
+        pytest.param(workers(1.0, 0.0), 4.0, 0, "kept", id="one is idle"),
+        pytest.param(workers(0.8, 0.8), 4.0, 0, "kept", id="room to spare"),
+        pytest.param(workers(0.0, 0.0), 4.0, 0, "kept", id="idle at every scrape"),
+        pytest.param(workers(1.0, 1.0), 4.0, 3, "unknown", id="a few tasks between two fetches"),
+        pytest.param(workers(1.0, 1.0), 4.0, 4, "kept", id="a short wait is visible"),
     ],
 )
 def test_full_workers_beside_an_empty_backlog_do_not_meet_the_slo(fleet, minutes, listed, status):
@@ -102,11 +104,24 @@ def test_full_workers_beside_an_empty_backlog_do_not_meet_the_slo(fleet, minutes
     assert ("turn prefetching off" in explanation) == (status == "unknown")
 
 
-def test_one_idle_moment_shows_that_no_task_is_hidden():
+@pytest.mark.parametrize(
+    ("running", "status"),
+    [
+        pytest.param([1.0] * 7 + [0.0], "unknown", id="a scrape falls between two tasks"),
+        pytest.param([1.0, 0.0], "kept", id="busy half of the time"),
+        pytest.param([2.0, 3.0], "kept", id="no fixed number of slots"),
+    ],
+)
+def test_workers_count_as_full_by_the_share_of_the_ticks(running, status):
     controller = Controller(policy(backlog={"list": "tasks"}, slo=TARGET))
-    controller.show(workers(1.0), 4.0, **readings())
-    controller.tick(workers(0.0), **readings())
-    assert slo_status(controller.show(workers(1.0), 1.0, **readings()).level)[0] == "kept"
+    plans = [controller.tick(workers(count), **readings()) for count in islice(cycle(running), 40)]
+    assert slo_status(plans[-1].level)[0] == status
+
+
+def test_one_long_task_is_no_hidden_backlog():
+    controller = Controller(policy(backlog={"list": "tasks"}, slo=TARGET))
+    controller.show(workers(1.0, rate=0.0), 10.0, **readings())
+    assert slo_status(controller.tick(workers(1.0), **readings()).level)[0] == "kept"
 
 
 def test_full_workers_that_are_late_still_violate_the_slo():

@@ -1,7 +1,7 @@
 """Judge the latency of tasks by what their backlog shows, and notice a backlog that it does not show.
 
 Without metrics, only the wait in Redis is known. With metrics, an empty backlog may still hide a wait: workers can
-prefetch tasks, or read a queue that the policy does not name. They are then always busy although nothing waits.
+prefetch tasks, or read a queue that the policy does not name. They are then always busy although little waits.
 """
 
 from collections.abc import Sequence
@@ -17,9 +17,15 @@ from trimtab_controller.model.snapshot import ServiceSnapshot, known
 
 ONLY_THE_WAIT = "covers only the wait in Redis, because the workers report no task durations"
 FULL_WINDOWS = 3.0
-"""Workers count as full after this many rate windows, about 12 scrapes. Fewer may find them all busy by chance."""
-MIN_TASKS_PER_SLOT = 3.0
-"""Each slot must have finished this many tasks meanwhile. Fewer would take one long task for a hidden backlog."""
+"""The share of ticks with full workers is averaged over this many rate windows. Fewer may find them full by chance."""
+MAX_FULL_SHARE = 0.7
+"""Above this share, the verdict is withdrawn. Lower notices hidden tasks sooner, but doubts more busy lone replicas."""
+FEW_TASKS = 3
+"""So many tasks may be listed between two fetches of a prefetching worker. More would also doubt a visible queue."""
+HIDDEN_BACKLOG = (
+    "every worker stays busy beside an almost empty backlog, so tasks probably wait unseen; "
+    "name all of their queues in `backlog`, and turn prefetching off"
+)
 MAX_IDLE_RATIO = 0.03
 """How far a replica's running tasks may be from a whole number, since a mean includes the gaps between tasks."""
 
@@ -31,12 +37,9 @@ def track_backlog(
     backlog = known(service.backlog)
     if backlog is None:
         return None
-    slots = _count_busy_slots(serving)
-    history = before or BacklogHistory(service.at, slots, service.at)
+    history = _track_full_workers(spec, backlog, serving, before or BacklogHistory(service.at))
     if backlog.flow is None:
         history = replace(history, followed_since=service.at)
-    if slots != history.slots:
-        history = replace(history, slots=slots, slots_since=service.at)
     return replace(history, wait_seconds=_measure_wait(spec, backlog, service.at - history.followed_since))
 
 
@@ -50,6 +53,20 @@ def _measure_wait(spec: Spec, backlog: BacklogView, followed_seconds: float) -> 
         return None
     was_seen_arriving = seconds < followed_seconds - spec.interval / 2.0
     return seconds if was_seen_arriving or seconds > spec.slo.latency else None
+
+
+def _track_full_workers(
+    spec: Spec, backlog: BacklogView, serving: Sequence[Member], before: BacklogHistory
+) -> BacklogHistory:
+    """Update the moving average of how often the workers are full while hardly any task waits."""
+    slots = _count_busy_slots(serving)
+    if slots and not any(member.facts.rate for member in serving):  # one long task shows nothing
+        return before
+    is_full = slots > 0 and slots == before.slots and backlog.waiting <= FEW_TASKS
+    weight = min(spec.interval / (FULL_WINDOWS * spec.signals.window), 1.0)
+    return replace(
+        before, slots=slots or before.slots, full_share=(1.0 - weight) * before.full_share + weight * is_full
+    )
 
 
 def _count_busy_slots(serving: Sequence[Member]) -> int:
@@ -90,26 +107,9 @@ def _judge_wait(
     return replace(objective, note=f"{backlog.waiting:,} waiting, for an unknown time: {why}")
 
 
-def doubt_full_workers(
-    objective: Objective,
-    spec: Spec,
-    service: ServiceSnapshot,
-    serving: Sequence[Member],
-    history: BacklogHistory | None,
-) -> Objective:
+def doubt_full_workers(objective: Objective, history: BacklogHistory | None) -> Objective:
     """Withdraw the verdict `met` from a latency while the workers stay full beside an empty backlog."""
-    backlog = known(service.backlog)
-    if objective.name != LATENCY or objective.violated is not False:
-        return objective
-    if backlog is None or backlog.waiting or history is None or not history.slots:
-        return objective
-    full_seconds = service.at - history.slots_since
-    finished_tasks = full_seconds * sum(member.facts.rate or 0.0 for member in serving)
-    min_tasks = MIN_TASKS_PER_SLOT * history.slots * len(serving)
-    if full_seconds < FULL_WINDOWS * spec.signals.window or finished_tasks < min_tasks:
-        return objective
-    note = (
-        f"every worker has been busy for {full_seconds:.0f} s beside an empty backlog, so tasks probably wait unseen; "
-        "name all of their queues in `backlog`, and turn prefetching off"
-    )
-    return replace(objective, violated=None, note=note)
+    is_doubtful = history is not None and history.full_share > MAX_FULL_SHARE
+    if is_doubtful and objective.name == LATENCY and objective.violated is False:
+        return replace(objective, violated=None, note=HIDDEN_BACKLOG)
+    return objective
