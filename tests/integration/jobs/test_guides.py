@@ -1,18 +1,17 @@
-"""The examples of the guides to two gateways and to the workers of a list. Only the addresses are replaced."""
+"""The examples of the guides to two gateways and to the workers of a list. Only addresses and tasks are replaced."""
 
 import os
-import re
 import shlex
+import signal
 import sys
 
-import requests
+import pytest
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import JobClient
 from support.pages import ROOT, shown
 
 from lab.manual import BLOCK
-from lab.ports import free_port
-from lab.process import Process, tcp_ready
+from lab.process import Process
 from lab.redis import RedisServer
 from lab.serve import Serve
 
@@ -33,22 +32,29 @@ def test_the_second_gateway_has_the_jobs_and_takes_the_requests_of_the_first(sta
     assert survivor.call("POST", "/predict", json={"text": "a request"}).json() == {"text": "a request"}
 
 
-def test_the_worker_takes_a_task_and_reports_what_its_policy_reads(stack, tmp_path):
-    (_, source), (_, policy) = BLOCK.findall((ROOT / "docs/scale-workers.md").read_text())
+@pytest.mark.parametrize("has_backlog", [True, False], ids=["busy", "idle"])
+def test_the_hand_written_worker_finishes_its_task_on_sigterm_and_takes_no_other(stack, tmp_path, has_backlog):
+    source = next(
+        text for language, text in BLOCK.findall((ROOT / "docs/scale-workers.md").read_text()) if language == "python"
+    )
+    task = 'broker.rpush("started", item[1]); broker.blpop("permits"); broker.rpush("done", item[1])'
+    command = [sys.executable, "-c", source.replace("time.sleep(0.5)", task)]
     redis = stack.enter_context(RedisServer.start(tmp_path / "redis"))
-    port = free_port()
-    source = source.replace("start_http_server(8000)", f"start_http_server({port}, '127.0.0.1')")
+    client = stack.enter_context(redis.client())
+    client.rpush("tasks", "first")
     environment = {**os.environ, "REDIS_URL": redis.url}
-    command = [sys.executable, "-c", source]
-    ready = tcp_ready("127.0.0.1", port)
-    stack.enter_context(Process.start("the worker", command, log=tmp_path / "worker.log", env=environment, ready=ready))
+    worker = stack.enter_context(Process.start("the worker", command, log=tmp_path / "worker.log", env=environment))
+    eventually(lambda: client.exists("started"))
 
-    def read_metrics():
-        return requests.get(f"http://127.0.0.1:{port}/metrics", timeout=PATIENCE_SECONDS).text
+    if has_backlog:
+        client.rpush("tasks", "second")
+        worker.signal(signal.SIGTERM)
+        client.rpush("permits", 1, 2)
+    else:
+        client.rpush("permits", 1)
+        eventually(lambda: client.exists("done"))
+        worker.signal(signal.SIGTERM)
 
-    with redis.client() as client:
-        client.rpush(re.search(r"list: (\w+)", policy)[1], "a task")
-    eventually(lambda: "task_seconds_count 1.0" in read_metrics())
-    names = set(re.findall(r"(\w+)\{\$selector\}", policy))
-    assert names
-    assert names <= set(re.findall(r"^\w+", read_metrics(), re.MULTILINE))
+    assert worker.wait(PATIENCE_SECONDS) == 0
+    assert client.lrange("done", 0, -1) == ["first"]
+    assert client.lrange("tasks", 0, -1) == (["second"] if has_backlog else [])

@@ -31,6 +31,7 @@ from trimtab_controller.commands.init import (
     other_jobs,
     scaled_object,
     templates,
+    workers,
 )
 from trimtab_controller.commands.init.discovery import DiscoveredService, namespace_of
 from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
@@ -69,6 +70,7 @@ def init(
     as_json: bool,
     with_scaled_objects: bool = False,
     with_prometheus: bool = True,
+    task_workers: workers.TaskWorkers | None = None,
 ) -> int:
     """Discover model servers, print them, and write their policies into `folder`. Return 1 if none is found, else 0.
 
@@ -78,12 +80,12 @@ def init(
         image: the image to install; empty for the one in the manifests.
         with_scaled_objects: also write a ScaledObject for each service without an autoscaler.
         with_prometheus: if false, look only for GPU workloads.
+        task_workers: write a policy for these instead of searching.
 
     Raises:
         TrimtabError: Prometheus is unavailable, or the folder cannot be written.
     """
-    search = Search.BOTH if with_prometheus else Search.GPU_WORKLOADS
-    cluster, fleet, problems = discover_fleet(settings, only, SYSTEM_CLOCK.time(), None, search)
+    cluster, fleet, problems = _find_services(settings, only, task_workers, with_prometheus=with_prometheus)
     problems += hpa_metrics.check_readable(fleet, cluster)
     cluster_known = bool(cluster.ports) and not cluster.refused
     files = {file_name(service): templates.render_policy(service, cluster_known=cluster_known) for service in fleet}
@@ -91,19 +93,20 @@ def init(
     objects = scaled_object.render_files(fleet, url, problems) if with_scaled_objects else {}
     rows = [_summary_row(service) for service in fleet]
     installed = not overwrite and (folder / templates.KUSTOMIZATION).exists()
-    gateway_url = None if cluster.ports or installed else gateway.LOCAL_URL
-    if fleet and cluster.ports and not installed:
+    has_cluster = bool(cluster.ports) or task_workers is not None
+    gateway_url = None if has_cluster or installed else gateway.LOCAL_URL
+    if fleet and has_cluster and not installed:
         namespace_counts = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(
             ["default"]
         )
         urls = _installation_urls(settings, cluster, fleet, namespace_counts, problems)
         policies = sorted({*files, *(path.name for path in folder.glob("*.yaml"))} - {templates.KUSTOMIZATION})
         manifests = manifest_copy.relative_manifests(folder)
-        served = [service.namespace for service in fleet]
+        served = [service.namespace for service in fleet if service.backlog is None]
         files |= templates.render_installation(
             policies, manifests, namespace_counts, urls, image, gateway_namespaces=served
         )
-        gateway_url = gateway.in_cluster_url(templates.home_namespace(namespace_counts))
+        gateway_url = gateway.in_cluster_url(templates.home_namespace(namespace_counts)) if served else None
     files |= objects
     existing = {name for name in files if os.path.lexists(folder / name)}
     kept = set[str]() if overwrite else existing
@@ -137,11 +140,23 @@ def init(
             f"\nWrote {len(new)} of {len(files)} files into {folder}{copied}, and changed nothing else. "
             "To see what Trimtab would do:"
         )
-        _print_next_steps(folder, given, advice, can_install=templates.KUSTOMIZATION in files)
+        steps = _format_next_steps(folder, given, task_workers, can_install=templates.KUSTOMIZATION in files)
+        print_safe("\n".join([steps, *advice]))
         if gateway_url == gateway.LOCAL_URL:
             print_safe(gateway.format_local_steps(fleet, given))
-        print_safe(f"\n{gateway.format_routes(routes, gateway_url)}")
+        if task_workers is None:
+            print_safe(f"\n{gateway.format_routes(routes, gateway_url)}")
     return 0 if fleet else 1
+
+
+def _find_services(
+    settings: Settings, only: Sequence[str], task_workers: workers.TaskWorkers | None, *, with_prometheus: bool
+) -> tuple[ClusterInventory, list[DiscoveredService], list[str]]:
+    """Look up the named task workers, or else discover model servers. Return the same as `discover_fleet`."""
+    if task_workers is not None:
+        return workers.find_service(settings, task_workers, Deadline.after(DISCOVERY_TIMEOUT_SECONDS))
+    search = Search.BOTH if with_prometheus else Search.GPU_WORKLOADS
+    return discover_fleet(settings, only, SYSTEM_CLOCK.time(), None, search)
 
 
 def _installation_urls(
@@ -158,7 +173,8 @@ def _installation_urls(
         urls["TRIMTAB_PROMETHEUS_URL"] = _in_cluster_url("Prometheus", settings.prometheus_url, ports, problems)
     # A Redis elsewhere may belong to another application. Trimtab's own needs its component, which has the password.
     redis = [port for port in cluster.redis() if port.namespace in namespaces and port.service != "trimtab-redis"]
-    if redis or urlsplit(settings.redis_url).hostname not in LOCAL_HOSTS:
+    has_broker = any(service.backlog is not None for service in fleet)  # a new Redis would not have their tasks
+    if redis or has_broker or urlsplit(settings.redis_url).hostname not in LOCAL_HOSTS:
         urls[templates.REDIS_URL] = _in_cluster_url("Redis", settings.redis_url, redis, problems)
     else:
         command = templates.redis_secret_command(templates.home_namespace(namespaces))
@@ -209,14 +225,23 @@ def _check_folder(folder: Path, fleet: Sequence[DiscoveredService], kept: set[st
     return problems
 
 
-def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[str], *, can_install: bool) -> None:
-    """Print the commands that plan and install, and the advice on the user's own manifests."""
+def _format_next_steps(
+    folder: Path, given: Mapping[str, Any], task_workers: workers.TaskWorkers | None, *, can_install: bool
+) -> str:
+    """Format the commands that plan and install. A broker's address may work only in the controller's pod."""
     flags = [f"{flag_name(name)}={value}" for name, value in given.items() if value is not None]
-    print_safe(f"  {shlex.join(['trimtab', 'plan', f'--policies={folder}', *flags])}")
-    if can_install:
-        print_safe(f"To install it in observe mode:\n  {shlex.join(['kubectl', 'apply', '-k', str(folder)])}")
-    for sentence in advice:
-        print_safe(sentence)
+    plan = shlex.join(["trimtab", "plan", f"--policies={folder}", *flags])
+    apply = shlex.join(["kubectl", "apply", "-k", str(folder)])
+    if not can_install:
+        return f"  {plan}"
+    if task_workers is None:
+        return f"  {plan}\nTo install it in observe mode:\n  {apply}"
+    kubectl = f"kubectl -n {task_workers.namespace}"
+    return (
+        f"  {apply}  # in observe mode\n"
+        f"  {kubectl} rollout status deploy/trimtab\n"
+        f"  {kubectl} exec deploy/trimtab -- trimtab plan"
+    )
 
 
 def discover_fleet(
@@ -267,7 +292,8 @@ def discover_fleet(
         fleet = [*fleet, *without_metrics]
         skipped += left_out
     if outage is not None and not (fleet or skipped):
-        raise type(outage)(outage.system, f"{outage.message}. No pod with a GPU was found either") from outage
+        message = f"{outage.message}. No pod with a GPU was found either; {workers.WORKERS_HINT}"
+        raise type(outage)(outage.system, message) from outage
     fleet, renamed = assign_names(fleet)
     fleet, unpaired = link_pools(fleet)
     skipped += unpaired
@@ -310,13 +336,14 @@ def _explain_empty_search(
     """Say what was not found, and what may help."""
     where = f" in {' or '.join(only)}" if only else ""
     if search is Search.GPU_WORKLOADS:
-        return [f"no pod with a GPU was found{where}; {DOCS}/policies.md shows a policy for any other server"]
+        other_servers = f"{DOCS}/policies.md shows a policy for any other server"
+        return [f"no pod with a GPU was found{where}; {other_servers}", workers.WORKERS_HINT]
     others = _namespaces_of(targets) - set(only)
     advice = f"configure it to scrape your model servers; {DOCS}/presets.md has their metrics ports and paths"
     if others:
         advice = f"there are model servers in {', '.join(sorted(others))}"
     hints = discovery.suggest_other_servers(ask, only, explained_jobs) or ([] if explained_jobs else [advice])
-    return [f"{settings.prometheus_url} has no metrics of a known model server{where}", *hints]
+    return [f"{settings.prometheus_url} has no metrics of a known model server{where}", *hints, workers.WORKERS_HINT]
 
 
 def _raise_if_prometheus_is_expected(
@@ -357,16 +384,18 @@ def _summary_row(service: DiscoveredService) -> dict[str, Any]:
     scaler = service.scaler
     action = "publish endpoint weights"
     is_managed = scaler and scaler.low and not scaler.owner and not service.replicas_conflict
+    if is_managed:
+        action += ", raise minReplicas when load needs it"
     return {
         "service": f"{service.namespace}/{service.name}",
-        "server": service.target.preset.name,
+        "server": service.target.preset.name if service.backlog is None else service.backlog.kind,
         "instances": service.instances,
         "scaled_by": "; ".join(
             f"{autoscaler.scaler.word} {autoscaler.name}, {autoscaler.low} to {autoscaler.high}"
             for autoscaler in service.scalers
         )
         or None,
-        "trimtab_would": f"{action}, raise minReplicas when load needs it" if is_managed else action,
+        "trimtab_would": action if service.backlog is None else "scale the workers for their backlog",
     }
 
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from trimtab._project import DOCS
 from trimtab_common.endpoints import render_endpoint
 from trimtab_common.errors import Rejected
+from trimtab_common.policy.base import Backlog
 from trimtab_common.policy.instance_labels import INSTANCE_KEY_LABELS
 from trimtab_common.policy.presets import Preset, load_preset, preset_names
 from trimtab_common.policy.roles import ROLE_SERIES_LABEL, Role
@@ -115,6 +116,7 @@ class DiscoveredService(NamedTuple):
         has_proxy: whether requests go to another port than the one that is scraped, as with llm-d's sidecar.
         replicas: its workload's replica count, or else the number of its scraped pods; None if it is unknown.
         is_port_assumed: whether nothing has shown the port in `endpoint`.
+        backlog: the queues from which its pods take tasks, if they serve no requests.
     """
 
     namespace: str
@@ -135,6 +137,7 @@ class DiscoveredService(NamedTuple):
     has_proxy: bool = False
     replicas: int | None = None
     is_port_assumed: bool = False
+    backlog: Backlog | None = None
 
     @property
     def has_metrics(self) -> bool:

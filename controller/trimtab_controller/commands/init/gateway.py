@@ -46,7 +46,7 @@ def list_routes(fleet: Sequence[DiscoveredService]) -> list[Route]:
     name_counts = Counter(service.name for service in fleet)
     routes = []
     for service in fleet:
-        if service.role is Role.PREFILL:
+        if service.role is Role.PREFILL or service.backlog is not None:
             continue
         policy = f"{service.namespace}/{service.name}"
         is_unique = name_counts[service.name] == 1

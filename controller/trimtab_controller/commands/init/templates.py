@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from trimtab._project import DOCS
+from trimtab_common.policy.assumed_slo import TASK_SECONDS
+from trimtab_common.policy.base import Backlog
 from trimtab_common.policy.quantity import duration_text
 from trimtab_common.policy.roles import Role
 from trimtab_common.policy.scaling import DEFAULT_API_VERSIONS
@@ -59,7 +61,12 @@ def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> 
 
     `cluster_known` tells whether the cluster inventory is complete.
     """
-    sections = _render_with_metrics(service) if service.has_metrics else _render_without_metrics(service)
+    if service.backlog is not None:
+        sections = _render_workers(service, service.backlog)
+    else:
+        sections = _render_with_metrics(service) if service.has_metrics else _render_without_metrics(service)
+        sections += "" if service.target.preset.llm else SLOTS_HINT
+        sections += _render_scaling(service, cluster_known=cluster_known)
     policy = f"""\
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
 apiVersion: trimtab/v1
@@ -67,10 +74,28 @@ kind: LoadPolicy
 metadata: {{name: {scalar(service.name)}, namespace: {scalar(service.namespace)}}}
 spec:
   mode: observe  # observe changes nothing, enforce acts
-{sections}\
-{"" if service.target.preset.llm else SLOTS_HINT}\
-{_render_scaling(service, cluster_known=cluster_known)}"""
+{sections}"""
     return escape_substitutions(policy)
+
+
+def _render_workers(service: DiscoveredService, backlog: Backlog) -> str:
+    """Render the sections for task workers. Scaling is all that Trimtab does for them, so it is turned on."""
+    queues = f"{backlog.kind}: [{', '.join(map(scalar, backlog.names))}]"
+    sections = f"""\
+  backlog: {{{queues}}}  # add `url` if the broker is not the controller's Redis
+  slo: {{latency: {duration_text(TASK_SECONDS)}}}  # how long a task may wait
+"""
+    if service.scaler is not None or service.workload is None:
+        return sections + _render_scaling(service, cluster_known=True)
+    kind, name = service.workload
+    longest_task = ", which must exceed the longest task" if backlog.kind == "list" else ""
+    return f"""{sections}\
+  scaling:  # Trimtab creates an HPA
+    scaleTargetRef: {{kind: {kind}, name: {scalar(name)}}}
+    minReplicas: 1
+    maxReplicas: {MAX_REPLICAS_FACTOR * (service.instances or 1)}  # set as many as you have room for
+    # idleAfter: 30m  # with minReplicas: 0, stop every worker after this idle time{longest_task}
+"""
 
 
 def _render_without_metrics(service: DiscoveredService) -> str:

@@ -113,10 +113,30 @@ def test_the_hpa_of_an_example_policy_grows_under_load_and_returns_to_its_minimu
     cluster.run_until(lambda replicas: replicas == minimum, rps=0.1 * CAPACITY_RPS)
 
 
+WORKERS_WITH_METRICS = """
+apiVersion: trimtab/v1
+kind: LoadPolicy
+metadata: {name: workers, namespace: models}
+spec:
+  instances:
+    selector: {namespace: models, service: workers}
+  signals:
+    rate: {query: "sum by ($by) (rate(task_seconds_count{$selector}[$window]))"}
+    latency:
+      query: >-
+        sum by ($by) (rate(task_seconds_sum{$selector}[$window]))
+        / sum by ($by) (rate(task_seconds_count{$selector}[$window]))
+    inFlight: {query: "sum by ($by) (running_tasks{$selector})"}
+  slo: {latency: 1m}
+  backlog: {list: tasks}
+  scaling: {scaleTargetRef: {name: workers}, minReplicas: 1, maxReplicas: 20}
+"""
+"""The policy of 0.13.0's guide, which must keep working."""
+
+
 @pytest.mark.slow
-def test_the_workers_of_the_guide_keep_up_with_their_list_and_return_to_their_minimum():
-    document = example("docs/scale-workers.md", "LoadPolicy")
-    policy = LoadPolicy.model_validate(document | {"spec": document["spec"] | {"mode": "enforce"}})
+def test_workers_with_metrics_keep_up_with_their_list_and_return_to_their_minimum():
+    policy = LoadPolicy.model_validate(yaml.safe_load(WORKERS_WITH_METRICS))
     cluster = Cluster(policy, MANUALS_POD)
     waiting = 0.0
 
