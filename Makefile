@@ -80,10 +80,10 @@ test-cluster: PARALLEL ?= -n 2 --dist loadgroup
 test-cluster: test-tools cluster  ## a real Kubernetes control plane
 	@$(PYTEST) --tier cluster $(PARALLEL)
 
-test-servers: env  ## real Ollama, llama.cpp, FastAPI, Gradio, BentoML, Cog and MLServer
+test-servers: env  ## real Ollama, llama.cpp, FastAPI, Gradio, BentoML, Cog, MLServer, Celery, RQ and Dramatiq
 	@hack/tools.sh integration
 	@hack/servers.sh
-	@hack/python-servers.sh $(BIN)/python kserve web
+	@hack/python-servers.sh $(BIN)/python kserve tasks web
 	@$(PYTEST) --tier servers tests/servers
 
 test-realtime: test-tools cluster  ## kills, hangs, failovers, the tutorial and packaging: serially, on an otherwise idle machine
@@ -112,6 +112,7 @@ $(MUTATION_VENV)/.ready: hack/constraints/mutation.txt
 
 e2e: env cluster  ## the image on a real node, with the gateway beside a Service, and CPU- and GPU-like models under an HPA (as root; E2E_ARGS=--help)
 	@hack/e2e.sh
+	@hack/python-servers.sh $(BIN)/python tasks
 	@$(BIN)/python -m lab.e2e $(E2E_ARGS)
 
 SEED ?= 1
@@ -181,6 +182,8 @@ lock:  ## lock the latest release of each library (needs uv)
 	printf 'cosmic-ray\n' | $(LOCK) - --output-file hack/constraints/mutation.txt
 	printf '%s\n' bentoml cog fastapi gradio | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-web.txt
 	printf '%s\n' mlserver 'tritonclient[grpc,http]' | $(LOCK_312) --only-binary :all: - --output-file hack/constraints/servers-kserve.txt
+	printf '%s\n' 'celery[redis]' 'dramatiq[redis]' rq tzdata \
+		| $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-tasks.txt
 	printf '%s\n' 'litellm[proxy]' | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-litellm.txt
 	printf '%s\n' mlflow scikit-learn | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-mlflow.txt
 	printf '%s\n' 'piper-tts[http]' | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-piper.txt

@@ -1,0 +1,82 @@
+"""Submit numbered tasks through a real framework, and read what the workers have logged about them."""
+
+import json
+import os
+import subprocess
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from lab.jsonl import JsonLinesTail
+
+APPS = Path(__file__).parent / "apps"
+ENVIRONMENT = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "trimtab/python-servers/tasks"
+"""The frameworks' virtual environment, from `hack/python-servers.sh`."""
+PYTHON = ENVIRONMENT / "bin/python"
+
+
+class Tasks:
+    """The submitted tasks, numbered from 0.
+
+    Attributes:
+        variables: the environment of the producer, which also suits a worker on this machine.
+    """
+
+    def __init__(self, producer: subprocess.Popen[bytes], folder: Path, variables: dict[str, str]) -> None:
+        self.variables = variables
+        self.count = 0
+        self._producer = producer
+        self._folder = folder
+        self._lock = threading.Lock()
+
+    def submit(self, seconds: float | None = None, **options: float | str) -> int:
+        """Enqueue a task, and return its number once the broker has it. Without `seconds`, it runs until `finish`."""
+        requests, confirmations = self._producer.stdin, self._producer.stdout
+        with self._lock:
+            number = self.count
+            if requests is not None:
+                requests.write(json.dumps({"number": number, "seconds": seconds, **options}).encode() + b"\n")
+            if confirmations is None or not confirmations.readline():
+                raise ChildProcessError("the producer has exited")
+            self.count += 1
+        return number
+
+    def finish(self, number: int) -> None:
+        """Let a task without a duration end."""
+        (self._folder / f"finish-{number}").touch()
+
+    def running(self) -> dict[int, str]:
+        """Return the pod of each task that has started and not ended."""
+        pods = {}
+        for entry in self._read_log():
+            if entry["event"] == "start":
+                pods[entry["number"]] = entry["pod"]
+            else:
+                pods.pop(entry["number"], None)
+        return pods
+
+    def unfinished(self) -> set[int]:
+        """Return the tasks that have not ended."""
+        return set(range(self.count)) - {entry["number"] for entry in self._read_log() if entry["event"] == "end"}
+
+    def repeated(self) -> set[int]:
+        """Return the tasks that have started more than once."""
+        starts = Counter(entry["number"] for entry in self._read_log() if entry["event"] == "start")
+        return {number for number, count in starts.items() if count > 1}
+
+    def _read_log(self) -> list[dict[str, Any]]:
+        return JsonLinesTail(self._folder / "tasks.jsonl").read()
+
+
+@contextmanager
+def start_producer(framework: str, redis_url: str, folder: Path) -> Iterator[Tasks]:
+    """Start a framework's producer. The workers must share `folder` with it."""
+    folder.mkdir(exist_ok=True)
+    variables = {"REDIS_URL": redis_url, "TASK_FOLDER": str(folder), "PYTHONPATH": str(APPS)}
+    argv: list[str | Path] = [PYTHON, "-m", "produce", framework]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(argv, stdin=pipe, stdout=pipe, bufsize=0, env=variables) as producer:  # noqa: S603 - our own
+        yield Tasks(producer, folder, variables)
