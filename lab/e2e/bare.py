@@ -1,7 +1,6 @@
 """The bare suite: a server without metrics, in a namespace without Prometheus or Redis, scaled for its jobs."""
 
 import secrets
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -10,12 +9,13 @@ import requests
 import yaml
 
 from lab.e2e.cluster import Cluster, Deployment
-from lab.e2e.commands import poll, report, run, wait_for
+from lab.e2e.commands import report, run, wait_for
 from lab.e2e.images import PYTHON_IMAGE, TRIMTAB_IMAGE
 from lab.e2e.install import lower_cpu_request, run_in_shell
 from lab.e2e.node import publish_service_names
 from lab.e2e.paths import DEPENDENCIES, LOGS, PACKAGE, SOURCE, STATE
-from lab.e2e.verdict import ScalingVerdict, format_counts
+from lab.e2e.timeline import follow_replicas
+from lab.e2e.verdict import ScalingVerdict
 from lab.jsonl import JsonLinesTail
 
 NAMESPACE = "studio"
@@ -42,23 +42,25 @@ def run_bare_suite(cluster: Cluster) -> Iterator[ScalingVerdict]:
     wait_for("the gateway to accept a job", lambda: jobs.submit(JOB_SECONDS), STEP_TIMEOUT_SECONDS, 2)
     for _ in range(BURST_JOBS - 1):
         jobs.submit(JOB_SECONDS)
-    counts, summary = _follow_replicas(cluster, jobs.have_ended)
+    counts, summary = follow_replicas(cluster, MODEL, jobs.have_ended, STEP_TIMEOUT_SECONDS)
     yield ScalingVerdict("growth for a burst", summary, "" if max(counts) > 1 else "the fleet did not grow")
     yield judge_runs("each job runs once", BURST_JOBS, jobs.results(), jobs.events())
     yield _check_return_to_minimum(cluster)
     _edit(POLICY_FILE, _enable_sleep)
     run("kubectl", "apply", "-k", FLEET)
-    _, summary = _follow_replicas(cluster, lambda: not cluster.pods.of(MODEL.name))
+    _, summary = follow_replicas(cluster, MODEL, lambda: not cluster.pods.of(MODEL.name), STEP_TIMEOUT_SECONDS)
     yield ScalingVerdict("sleep", summary, "the idle fleet did not sleep" if cluster.pods.of(MODEL.name) else "")
     jobs.submit(1.0)
-    _, summary = _follow_replicas(cluster, jobs.have_ended)
+    _, summary = follow_replicas(cluster, MODEL, jobs.have_ended, STEP_TIMEOUT_SECONDS)
     woken = judge_runs("a job wakes it", BURST_JOBS + 1, jobs.results(), jobs.events())
     yield ScalingVerdict(woken.check, summary, woken.failure)
 
 
 def _check_return_to_minimum(cluster: Cluster) -> ScalingVerdict:
     """Require that the idle fleet shrinks to one pod, although its HPA can read no metric."""
-    counts, summary = _follow_replicas(cluster, lambda: len(cluster.pods.serving(MODEL.name)) == 1)
+    counts, summary = follow_replicas(
+        cluster, MODEL, lambda: len(cluster.pods.serving(MODEL.name)) == 1, STEP_TIMEOUT_SECONDS
+    )
     hpa = cluster.api.get(f"/apis/autoscaling/v2/namespaces/{NAMESPACE}/horizontalpodautoscalers/{MODEL.name}")
     failure = ""
     if counts[-1] != 1:
@@ -113,19 +115,6 @@ class Jobs:
     def events() -> list[dict[str, Any]]:
         """Return what the servers have logged."""
         return JsonLinesTail(RUNS).read()
-
-
-def _follow_replicas(cluster: Cluster, condition: Callable[[], bool]) -> tuple[list[int], str]:
-    """Return the requested replicas until a condition holds or the time is up, and their summary."""
-    counts = []
-    started_at = time.monotonic()
-
-    def sample() -> bool:
-        counts.append(cluster.api.get(f"{MODEL.path}/scale")["spec"].get("replicas", 0))
-        return condition()
-
-    poll(sample, STEP_TIMEOUT_SECONDS, 2)
-    return counts, f"{format_counts(counts)} in {time.monotonic() - started_at:.0f} s"
 
 
 def _deploy_model(cluster: Cluster) -> None:

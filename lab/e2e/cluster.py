@@ -115,7 +115,7 @@ class Cluster:
 
     def requested_replicas(self, deployment: Deployment) -> int:
         """Return the number of replicas that a Deployment is set to."""
-        return int(self.api.get(f"{deployment.path}/scale")["spec"]["replicas"])
+        return int(self.api.get(f"{deployment.path}/scale")["spec"].get("replicas", 0))
 
     def scale(self, deployment: Deployment, replicas: int) -> None:
         """Set the number of replicas, without waiting."""

@@ -19,11 +19,11 @@ METRICS_TIMEOUT_SECONDS = 330.0
 class Fleet:
     """The folder that `init` writes, and the controller that it installs in the models' namespace."""
 
-    def __init__(self, cluster: Cluster, controller: Deployment) -> None:
+    def __init__(self, cluster: Cluster, controller: Deployment, folder_name: str = "") -> None:
         self._cluster = cluster
         self._controller = controller
         self._namespace = controller.namespace
-        self._folder = SOURCE / f"{self._namespace}-fleet"
+        self._folder = SOURCE / (folder_name or f"{self._namespace}-fleet")
 
     def generate(self, path: str, *models: Deployment) -> None:
         """Run `trimtab init`, once Prometheus has seen requests for this path on all of the models' pods."""

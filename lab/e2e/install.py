@@ -94,19 +94,19 @@ INSTALLERS = {"previous": install_previous_release, "quickstart": install_quick_
 
 def quick_start_commands() -> list[str]:
     """Return the page's commands from the first port-forward until they have read the results."""
-    return _read_commands(*QUICK_START)
+    return read_commands(*QUICK_START)
 
 
 def chart_commands() -> list[str]:
     """Return the page's commands that generate a policy, set it to `enforce`, and install it with Helm."""
-    edit_policy, *_ = _read_commands("Enforce a policy")
-    return [*_read_commands("Generate the policies"), edit_policy, *_read_commands("Install with Helm")]
+    edit_policy, *_ = read_commands("Enforce a policy")
+    return [*read_commands("Generate the policies"), edit_policy, *read_commands("Install with Helm")]
 
 
-def _read_commands(*headings: str) -> list[str]:
+def read_commands(*headings: str, page: Path = PAGE) -> list[str]:
     """Return the commands of these sections, with the image under test in place of the reader's."""
-    page = PAGE.read_text()
-    commands = [command for heading in headings for command in find_commands(read_section(page, heading))]
+    text = page.read_text()
+    commands = [command for heading in headings for command in find_commands(read_section(text, heading))]
     return [re.sub(r"REGISTRY/trimtab:\S+", TRIMTAB_IMAGE, command) for command in commands]
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from lab.e2e.paths import ROOT
 
-SUITES = ("gateway", "scaling", "demand", "blocking", "workers", "threaded", "bare")
+SUITES = ("gateway", "scaling", "demand", "blocking", "workers", "threaded", "bare", "celery")
 INSTALLS = ("quickstart", "helm")
 OUTAGES = ("none", "controller", "prometheus", "redis", "all")
 """Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""
@@ -43,6 +43,7 @@ class Options:
         workers: whether the workers suite runs.
         threaded: whether the threaded suite runs.
         bare: whether the bare suite runs.
+        celery: whether the Celery suite runs.
         revision: takes precedence over `tree`.
     """
 
@@ -53,6 +54,7 @@ class Options:
     workers: bool
     threaded: bool
     bare: bool
+    celery: bool
     tree: Path
     revision: str | None
     keep: bool
@@ -100,6 +102,7 @@ def parse_options(arguments: Sequence[str]) -> Options:
         workers="workers" in suites,
         threaded="threaded" in suites,
         bare="bare" in suites,
+        celery="celery" in suites,
         tree=flags.source,
         revision=flags.revision,
         keep=flags.keep,

@@ -12,7 +12,7 @@ import requests
 
 from lab.cluster.api import ApiError
 from lab.cluster.processes import StartError
-from lab.e2e import bare, blocking, demand, scaling, threaded, workers
+from lab.e2e import bare, blocking, celery_workers, demand, scaling, threaded, workers
 from lab.e2e.cluster import CONTROLLER, GATEWAY, PROMETHEUS, REDIS, SERVERS, Cluster, Deployment
 from lab.e2e.commands import E2eError, poll, report, run
 from lab.e2e.events import EVENTS
@@ -111,8 +111,14 @@ def run_suites(options: Options, results: Results) -> None:
     if options.scenarios:
         for result in run_gateway_suite(cluster, options.scenarios):
             results.gateway.append(result)
-    if options.scenarios and (options.bare or options.has_fastapi_model):
+    if options.scenarios and (options.celery or options.bare or options.has_fastapi_model):
         _stop_gateway_suite(cluster)
+    if options.celery:
+        cluster.stop(PROMETHEUS)
+        _collect(celery_workers.run_celery_suite(cluster), results.celery)
+    if options.celery and (options.bare or options.has_fastapi_model):
+        cluster.stop(celery_workers.CONTROLLER, celery_workers.WORKERS)
+        cluster.start(PROMETHEUS)
     if options.bare:
         _collect(bare.run_bare_suite(cluster), results.bare)
     if options.has_fastapi_model:

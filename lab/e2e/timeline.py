@@ -1,7 +1,7 @@
 """Sample a model's replicas, its HPA and the controller's estimates, and log them beside what the client sees."""
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from math import ceil, inf
 from typing import Any
@@ -10,9 +10,9 @@ import requests
 
 from lab.e2e.clients import PredictionLoad, Request
 from lab.e2e.cluster import Cluster, Deployment
-from lab.e2e.commands import format_time
+from lab.e2e.commands import format_time, poll
 from lab.e2e.paths import LOGS
-from lab.e2e.verdict import OK
+from lab.e2e.verdict import OK, format_counts
 
 SAMPLE_SECONDS = 5.0
 """A third of the controller's interval, so that every tick is seen."""
@@ -97,6 +97,21 @@ class Timeline:
         ]
         with (LOGS / f"timeline-{self._model.name}.txt").open("a") as log:
             log.write(" | ".join(cells) + "\n")
+
+
+def follow_replicas(
+    cluster: Cluster, model: Deployment, condition: Callable[[], bool], timeout_seconds: float
+) -> tuple[list[int], str]:
+    """Return the requested replicas until a condition holds or the time is up, and their summary."""
+    counts = []
+    started_at = time.monotonic()
+
+    def sample() -> bool:
+        counts.append(cluster.requested_replicas(model))
+        return condition()
+
+    poll(sample, timeout_seconds, 2)
+    return counts, f"{format_counts(counts)} in {time.monotonic() - started_at:.0f} s"
 
 
 def p95_seconds(sent: Sequence[Request]) -> float:

@@ -56,11 +56,12 @@ class Results:
     workers: list[ScalingVerdict] = field(default_factory=list)
     threaded: list[ScalingVerdict] = field(default_factory=list)
     bare: list[ScalingVerdict] = field(default_factory=list)
+    celery: list[ScalingVerdict] = field(default_factory=list)
     is_complete: bool = False
 
     @property
     def _scaling_suites(self) -> tuple[list[ScalingVerdict], ...]:
-        return self.scaling, self.demand, self.blocking, self.workers, self.threaded, self.bare
+        return self.scaling, self.demand, self.blocking, self.workers, self.threaded, self.bare, self.celery
 
     @property
     def has_passed(self) -> bool:
