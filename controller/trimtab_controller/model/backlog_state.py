@@ -75,6 +75,7 @@ class BacklogState:
 
     Args:
         ready: the ready replicas in the last tick.
+        asked_replicas: what its backlog asked for. The policy's `steps` may take several ticks to get there.
         waiting_since: since when tasks have waited in every tick.
         checkpoint: (time, waiting tasks) from which a list that shows only its length is judged.
         needs: the sliding-window maximum of the replicas that were needed, as (time, replicas) pairs.
@@ -84,6 +85,7 @@ class BacklogState:
     lasting: LastingSize
     growth: GrowthState
     ready: int
+    asked_replicas: int = 0
     rates: BacklogRates = BacklogRates()
     waiting_since: float | None = None
     checkpoint: tuple[float, int] | None = None

@@ -19,11 +19,11 @@ from trimtab_controller.model.snapshot import HpaView
 ADMISSION_STEPS = Steps.model_validate({"replicas": 4, "percent": 50, "every": "15s"})
 """The default with admission control. It caps the autoscaler's own metric, so the bounds must rise quickly."""
 FAST_STEPS = Steps.model_validate({"replicas": 10, "percent": 100, "every": "5s", "lowerEvery": "1m"})
-"""The default where the gateways count the load, or a surge shows its size. Small steps would only delay replicas."""
+"""The default where the load is counted exactly, or a surge shows its size. Small steps would only delay replicas."""
 
 
 def effective_scaling(
-    view: ServiceView, *, is_counted_by_gateways: bool = False, has_gateways: bool = False
+    view: ServiceView, *, is_counted_exactly: bool = False, has_gateways: bool = False
 ) -> Scaling | None:
     """Return the scaling rules in force for this tick, or None if the policy has no `scaling` section.
 
@@ -34,7 +34,7 @@ def effective_scaling(
     stated = spec.scaling
     if stated is None:
         return None
-    rules = _with_default_pace(view, stated, is_counted_by_gateways=is_counted_by_gateways)
+    rules = _with_default_pace(view, stated, is_counted_exactly=is_counted_exactly)
     if hpa is not None and not hpa.created:
         return rules
     # A gap in the gateways' counts must not bring back the targets that they have replaced.
@@ -67,11 +67,11 @@ def resolve_scaling(stated: Scaling, hpa: HpaView | None, spec: Spec) -> Scaling
     return rules.model_copy(update=default_targets(stated, spec, hpa, None, is_sized_by_load=rules.demand is not None))
 
 
-def _with_default_pace(view: ServiceView, stated: Scaling, *, is_counted_by_gateways: bool) -> Scaling:
+def _with_default_pace(view: ServiceView, stated: Scaling, *, is_counted_exactly: bool) -> Scaling:
     """Return the rules with their bounds, and the demand and steps that suit the source of the load's figures."""
     spec = view.policy.spec
     rules = _with_bounds_and_demand(stated, view.hpa, spec)
-    if is_counted_by_gateways and why_minimum_is_not_managed(view) is None:
+    if is_counted_exactly and why_minimum_is_not_managed(view) is None:
         defaults = {"demand": Demand(), "steps": FAST_STEPS}
         unnamed = {field: rule for field, rule in defaults.items() if field not in stated.model_fields_set}
         if rules.demand is not None or "demand" in unnamed:

@@ -18,6 +18,7 @@ from trimtab_controller.decide.replicas.size.floor import Floors, Tick, with_los
 from trimtab_controller.decide.replicas.size.schedule import schedule_floor
 from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.backlog_state import BacklogState
 from trimtab_controller.model.plan import ReplicaCapacity
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import FloorStates, RecentDemandState, ReplicasState
@@ -28,28 +29,23 @@ class ByBacklog:
     """The sizing method for a policy with a `backlog`, whose workers have no metrics."""
 
     def measure(self, view: ServiceView, states: FloorStates) -> Load:  # noqa: ARG002 - it has no such floor
-        """Return the whole load, because this method bounds its growth itself."""
-        return measure_load(view)
+        """Return the whole load, which lacks no data while the backlog and the pods are known."""
+        load = measure_load(view)
+        is_complete = known(view.service.backlog) is not None and view.service.instances_complete
+        return replace(load, level=replace(load.level, missing=())) if is_complete else load
 
     def size(self, tick: Tick, state: ReplicasState) -> tuple[DemandEstimate, ReplicasState]:
         """Return the replicas that the arrivals and the backlog need, and the state with this tick's flow."""
         view = tick.view
         backlog = known(view.service.backlog)
         if backlog is None or view.scale is None or view.ready is None:
-            return DemandEstimate(None, _missing_data(view), state.recent_demand), replace(
-                state, backlog=state.backlog and replace(state.backlog, readable_since=None)
-            )
-        workers = Workers(
-            view.now, view.scale.spec_replicas, view.ready, view.policy.spec.slo.latency, tick.warm_up_seconds
-        )
-        before = state.backlog or start_state(workers)
-        if not workers.replicas:  # what the load needed before a sleep must not size the wake
-            before = replace(start_state(workers), rates=before.rates)
+            interrupted = state.backlog and replace(state.backlog, readable_since=None)
+            return DemandEstimate(None, _missing_data(view), state.recent_demand), replace(state, backlog=interrupted)
+        target_seconds = view.policy.spec.slo.latency
+        workers = Workers(view.now, view.scale.spec_replicas, view.ready, target_seconds, tick.warm_up_seconds)
+        before = _resume(tick, workers, state.backlog)
+        if not workers.replicas:
             state = replace(state, recent_demand=RecentDemandState())
-        readable_since = before.readable_since
-        if readable_since is None or not view.watched:  # a step down needs a calm that was seen
-            readable_since = view.now
-            before = replace(before, lasting=replace(before.lasting, changed_at=view.now))
         sizing = size_workers(workers, backlog, before)
         replicas = sizing.floor.replicas
         needs = sliding_window_max(before.needs, replicas, view.now, STABILIZATION_SECONDS)
@@ -67,7 +63,7 @@ class ByBacklog:
             peak_replicas=lasting_replicas,
             held=sizing.held,
         )
-        return demand, replace(state, backlog=replace(sizing.state, needs=needs, readable_since=readable_since))
+        return demand, replace(state, backlog=replace(sizing.state, needs=needs, readable_since=before.readable_since))
 
     def assess(self, tick: Tick, state: ReplicasState, demand: DemandEstimate, pressure: Pressure) -> Assessment:
         """Add the schedules. The demand has its own patience, so the fleet is calm while the backlog is readable."""
@@ -96,9 +92,20 @@ class ByBacklog:
         return Assessment(demand, signals, floors, demand.held)
 
 
+def _resume(tick: Tick, workers: Workers, stored: BacklogState | None) -> BacklogState:
+    """Return the state to go on from. A step down needs a calm that was seen, and starts within the policy's range."""
+    state = stored or start_state(workers)
+    if not workers.replicas:  # what the load needed before a sleep must not size the wake
+        state = replace(start_state(workers), rates=state.rates)
+    lasting = replace(state.lasting, replicas=min(state.lasting.replicas, tick.rules.max.ceiling))
+    if state.readable_since is not None and tick.view.watched:
+        return replace(state, lasting=lasting)
+    return replace(state, lasting=replace(lasting, changed_at=workers.now), readable_since=workers.now)
+
+
 def _missing_data(view: ServiceView) -> str:
     """Describe why the backlog cannot size the fleet in this tick."""
     backlog = view.service.backlog
-    return (
-        backlog.reason if isinstance(backlog, Unknown) else "; ".join(view.level.missing) or "the workload's replicas"
-    )
+    if isinstance(backlog, Unknown):
+        return backlog.reason
+    return "; ".join(view.level.missing) or "the workload's replicas"

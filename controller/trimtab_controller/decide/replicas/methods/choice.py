@@ -2,7 +2,7 @@
 
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling, why_minimum_is_not_managed
-from trimtab_controller.decide.replicas.measure.gateway_traffic import can_size_fleet
+from trimtab_controller.decide.replicas.measure.gateway_traffic import can_size_fleet, reports_own_rate
 from trimtab_controller.decide.replicas.measure.open_work import count_open_work
 from trimtab_controller.decide.replicas.methods.backlog import ByBacklog
 from trimtab_controller.decide.replicas.methods.capacity import ByCapacity
@@ -17,14 +17,22 @@ from trimtab_controller.model.replicas_state import ReplicasState
 def choose_method(view: ServiceView, state: ReplicasState) -> tuple[SizingMethod, Scaling | None]:
     """Return the method that sizes the fleet, and the rules in force; no rules if the policy has no `scaling`."""
     slots = state.slots
-    if slots is None and view.policy.spec.backlog is not None and not view.policy.spec.has_signals:
-        return ByBacklog(), effective_scaling(view, is_counted_by_gateways=True)
-    if slots is None:
-        return ByCapacity(), effective_scaling(view)
-    if not can_size_fleet(view, slots, has_crashed=has_recent_crashes(state.crashes)):
-        is_urgent = view.policy.spec.follows_demand and has_queue(view, slots, count_open_work(view, slots))
-        return ByCapacity(), effective_scaling(view, is_counted_by_gateways=is_urgent, has_gateways=True)
-    rules = effective_scaling(view, is_counted_by_gateways=True, has_gateways=True)
+    method: SizingMethod
+    if slots is not None and can_size_fleet(view, slots, has_crashed=has_recent_crashes(state.crashes)):
+        method = BySlots(slots)
+    elif slots is None and _is_backlog_the_only_measure(view):
+        method = ByBacklog()
+    else:
+        is_queued = slots is not None and has_queue(view, slots, count_open_work(view, slots))
+        is_urgent = is_queued and view.policy.spec.follows_demand
+        return ByCapacity(), effective_scaling(view, is_counted_exactly=is_urgent, has_gateways=slots is not None)
+    rules = effective_scaling(view, is_counted_exactly=True, has_gateways=slots is not None)
     # A minimum that is not managed still leaves `trimtab_desired_replicas` to compute.
     has_demand = rules is not None and (rules.demand is not None or why_minimum_is_not_managed(view) is not None)
-    return BySlots(slots) if has_demand else ByCapacity(), rules
+    return method if has_demand else ByCapacity(), rules
+
+
+def _is_backlog_the_only_measure(view: ServiceView) -> bool:
+    """Return whether only a `backlog` shows the load. Metrics are better, as they show it while the list is empty."""
+    spec = view.policy.spec
+    return spec.backlog is not None and spec.concurrency is None and not reports_own_rate(view)

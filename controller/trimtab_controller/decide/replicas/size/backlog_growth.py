@@ -59,7 +59,7 @@ def _compare_fleets(state: GrowthState, replicas: int, now: float) -> GrowthStat
 
 
 def growth_limit(state: GrowthState, replicas: int, now: float, *, is_stalled: bool) -> Floor | None:
-    """Return the most replicas that a backlog may ask for, where the workload has `replicas` now.
+    """Return the most replicas that a backlog may ask for, where `replicas` have already been granted.
 
     Args:
         is_stalled: whether no task has left for so long that the user should hear of it.

@@ -100,7 +100,9 @@ def size_workers(workers: Workers, backlog: BacklogView, before: BacklogState) -
         sizing = _size_without_speed(workers, backlog, backlog.flow, state)
     growth = sizing.state.growth
     is_stalled = workers.now - (growth.moved_at or waiting_since) > workers.target_seconds + workers.warm_up_seconds
-    return _within_limit(sizing, growth_limit(growth, workers.replicas, workers.now, is_stalled=is_stalled))
+    granted_replicas = max(workers.replicas, before.asked_replicas)
+    sizing = _within_limit(sizing, growth_limit(growth, granted_replicas, workers.now, is_stalled=is_stalled))
+    return sizing._replace(state=replace(sizing.state, asked_replicas=sizing.floor.replicas))
 
 
 def _size_without_backlog(workers: Workers, before: BacklogState) -> BacklogSizing:
@@ -111,7 +113,7 @@ def _size_without_backlog(workers: Workers, before: BacklogState) -> BacklogSizi
         patience_seconds = lasting.patience_seconds / (PATIENCE_FACTOR if lasting.is_untested else 1.0)
         lasting = LastingSize(replicas, workers.now, max(patience_seconds, MIN_PATIENCE_SECONDS), is_untested=True)
     rates = BacklogRates(speed=before.rates.speed)
-    state = BacklogState(lasting, GrowthState(workers.ready), workers.ready, rates, needs=before.needs)
+    state = BacklogState(lasting, GrowthState(workers.ready), workers.ready, rates=rates, needs=before.needs)
     seconds = lasting.changed_at + lasting.patience_seconds - workers.now
     return BacklogSizing(Floor(lasting.replicas, Code.NoBacklog(replicas=lasting.replicas, seconds=seconds)), state)
 

@@ -1,0 +1,193 @@
+"""Workers without metrics follow their list, in a closed loop through `decide()`."""
+
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+from support.decide.tables import table
+from support.stored_data import rewritten_by_previous_release
+
+from lab.simulations.scaling.backlog.scalers import Trimtab
+from lab.simulations.scaling.backlog.scenes import BacklogScene, Load
+from lab.simulations.scaling.backlog.workers import WorkerFleet
+from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.signals import Signal
+from trimtab_controller.clients.state_codec import decode_state, encode_state
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.sample import Fresh
+from trimtab_controller.model.snapshot import Known, Unknown
+
+TICK_SECONDS = 15.0
+FOR_EVER = 1e9
+
+
+def paced(rps, start=0.0, end=7200.0):
+    return [start + number / rps for number in range(round(rps * (end - start)))]
+
+
+class Service(Trimtab):
+    """Workers of one thread that start in 30 s, under a target of a minute. Their number follows the HPA's minimum."""
+
+    def __init__(self, arrivals, *, seconds=1.0, replicas=1, dependency=0, broker="list", most=100, **options):
+        durations = [seconds(at) if callable(seconds) else seconds for at in arrivals]
+        scene = BacklogScene(0, Load.STEADY, broker, 1, 30.0, 60, replicas, most, dependency, arrivals, durations)
+        super().__init__(scene, **options)
+        self.fleet = WorkerFleet(scene, replicas, has_metrics=options.get("has_metrics", False))
+        self.sizes = []
+        self.codes = set()
+        self.edit = lambda service: service
+
+    def with_spec(self, **sections):
+        spec = {"backlog": {"list": "tasks"}, "slo": {"latency": "1m"}, "scaling": SCALING} | sections
+        document = {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": {"name": "m", "namespace": "models"}}
+        self._policy = LoadPolicy.model_validate(document | {"spec": spec})
+        return self
+
+    def _observe(self, fleet):
+        return self.edit(super()._observe(fleet))
+
+    def run(self, minutes):
+        for _ in range(round(60 * minutes / TICK_SECONDS)):
+            self.fleet.run_until(self.fleet.now + TICK_SECONDS)
+            self.fleet.resize(self(self.fleet).min_replicas)
+            self.sizes.append(len(self.fleet.workers))
+            reasons = [each.reason for each in (*self.plan.changes, *self.plan.holds)]
+            self.codes |= {each.code for reason in reasons for each in (reason, *reason.more)}
+        return self
+
+    def minutes_of_steps_down(self):
+        return [tick / 4 for tick, (before, after) in enumerate(pairwise(self.sizes), start=2) if after < before]
+
+
+SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": 100}
+
+
+@table("options", {"the flow": {}, "only the length": {"is_length_only": True}, "prefetch": {"broker": "celery"}})
+def test_one_worker_with_four_times_its_load_catches_up_far_below_the_maximum(options):
+    service = Service(paced(4.0), **options).run(minutes=15)
+    assert service.fleet.listed <= 4 * 12
+    assert 4 <= service.sizes[-1] <= max(service.sizes) <= 24
+
+
+def test_the_plan_shows_the_arrivals_the_backlog_and_the_speed_of_a_replica():
+    demand = Service(paced(4.0)).run(minutes=0.5).plan.demand
+    assert (demand.unit, demand.capacity, demand.backlog.waiting) == ("tasks/s", 1.0, 90)
+    assert demand.arriving == pytest.approx(4.0, rel=0.15)
+
+
+def test_the_replicas_for_a_backlog_leave_and_those_for_the_arrivals_stay():
+    service = Service(paced(4.0)).run(minutes=8)
+    assert max(service.sizes) > 8
+    assert 4 <= service.sizes[-1] <= 6
+
+
+def test_a_dropped_batch_gets_all_its_replicas_within_one_startup():
+    service = Service([*paced(0.5, end=300.0), *600 * [300.0]]).with_spec(scaling=SCALING | {"warmUp": "30s"})
+    assert service.run(minutes=6).sizes[-1] > 40
+
+
+def test_a_backlog_that_ends_within_a_fifth_of_the_target_starts_nothing():
+    service = Service(sorted([*paced(1.0, end=600.0), *60 * [31.0]]), replicas=4, seconds=1.0).run(minutes=2)
+    assert set(service.sizes) == {4}
+
+
+def test_prefetched_tasks_start_no_replica_because_they_cannot_move():
+    service = Service(10 * [1.0], seconds=40.0, replicas=2, broker="celery").run(minutes=1.5)
+    assert service.fleet.listed == 0
+    assert max(service.sizes) <= 4
+
+
+def test_slow_tasks_add_replicas_before_any_has_left():
+    assert Service(20 * [1.0], seconds=600.0).run(minutes=0.5).sizes[-1] == 2
+
+
+def test_a_calm_fleet_loses_a_fifth_every_three_minutes():
+    service = Service([], replicas=20).run(minutes=18)
+    assert list(dict.fromkeys(service.sizes)) == [20, 16, 12, 9, 7]
+    assert [after - before for before, after in pairwise(service.minutes_of_steps_down())] == [3.0, 3.0, 3.0]
+
+
+def test_each_step_down_that_causes_a_backlog_postpones_the_next():
+    steps = Service(paced(1.7), replicas=2).run(minutes=110).minutes_of_steps_down()
+    assert len([minute for minute in steps if minute < 40]) > len([minute for minute in steps if minute > 50])
+
+
+def test_a_size_beyond_the_maximum_does_not_delay_the_way_down():
+    service = Service(paced(40.0, end=120.0), most=5).run(minutes=30)
+    assert service.sizes[-1] < 5
+
+
+@table(
+    ("seconds", "most"),
+    {"from the start": (FOR_EVER, 4), "after a while": (lambda at: 0.4 if at < 60.0 else FOR_EVER, 4)},
+)
+def test_workers_that_hang_do_not_reach_the_maximum(seconds, most):
+    service = Service(paced(2.0), seconds=seconds).run(minutes=20)
+    assert max(service.sizes) == most
+    assert Code.NothingLeaves in service.codes
+
+
+def test_a_saturated_dependency_returns_the_fleet_to_its_useful_size_and_is_tried_again():
+    service = Service(paced(3.0), dependency=2).run(minutes=12)
+    assert service.sizes[-1] <= 4
+    assert Code.WorkersDoNotHelp in service.codes
+    assert service.run(minutes=12).sizes[-1] > service.sizes[47]
+
+
+def test_a_flow_that_is_too_fast_to_follow_is_judged_by_its_length():
+    service = Service(paced(4.0))
+    service.edit = lambda seen: replace(seen, backlog=Known(replace(seen.backlog.value, flow=None)))
+    assert service.run(minutes=10).sizes[-1] >= 4
+
+
+def test_an_unreadable_backlog_keeps_the_replicas_and_restarts_the_calm():
+    service = Service([], replicas=10).run(minutes=1)
+    service.edit = lambda seen: replace(seen, backlog=Unknown("timed out"), queue=Unknown("timed out"))
+    assert set(service.run(minutes=30).sizes) == {10}
+    assert Code.MissingData in service.codes
+    service.edit = lambda seen: seen
+    assert set(service.run(minutes=2.5).sizes) == {10}
+    assert service.run(minutes=7).sizes[-1] < 10
+
+
+@table(
+    "sections",
+    {
+        "routing without a gateway": {
+            "routing": {},
+            "instances": {"selector": {"service": "m"}, "endpoint": "http://{pod_ip}:80"},
+        },
+        "signals without a rate": {"signals": {"preset": "kubernetes"}, "instances": {"selector": {"service": "m"}}},
+    },
+)
+def test_a_policy_with_no_better_measure_grows_and_shrinks_by_its_backlog(sections):
+    service = Service(paced(4.0, end=180.0)).with_spec(**sections)
+    cpu = {Signal.CPU: Fresh(0.1, 1.0)} if "signals" in sections else {}
+    service.edit = lambda seen: replace(seen, instances=tuple(replace(pod, signals=cpu) for pod in seen.instances))
+    service.run(minutes=40)
+    assert Code.BacklogDemand in service.codes
+    assert service.sizes[-1] == 1
+
+
+def test_workers_with_metrics_keep_the_capacity_model():
+    service = Service(paced(4.0), has_metrics=True).run(minutes=10)
+    assert service.sizes[-1] >= 4
+    assert Code.BacklogDemand not in service.codes
+
+
+def test_a_policy_that_turns_demand_off_gets_only_steps():
+    service = Service(paced(4.0)).with_spec(scaling=SCALING | {"demand": None}).run(minutes=3)
+    assert service.sizes[-1] > 1
+    assert Code.BacklogDemand not in service.codes
+
+
+def test_a_restart_of_the_controller_keeps_all_that_was_measured():
+    state = Service(paced(3.0), dependency=2).run(minutes=1)._state
+    assert state.replicas.backlog.growth.departures
+    assert decode_state(encode_state("models/m", state), "models/m", 1e9).replicas == state.replicas
+
+
+@pytest.mark.integration
+def test_the_previous_release_opens_the_state_without_the_backlog():
+    state = Service(paced(4.0)).run(minutes=2)._state
+    assert rewritten_by_previous_release("models/m", state).replicas == replace(state.replicas, backlog=None)
