@@ -343,7 +343,9 @@ def _explain_empty_search(
     if others:
         advice = f"there are model servers in {', '.join(sorted(others))}"
     hints = discovery.suggest_other_servers(ask, only, explained_jobs) or ([] if explained_jobs else [advice])
-    return [f"{settings.prometheus_url} has no metrics of a known model server{where}", *hints, workers.WORKERS_HINT]
+    if not targets:
+        hints = [*hints, workers.WORKERS_HINT]
+    return [f"{settings.prometheus_url} has no metrics of a known model server{where}", *hints]
 
 
 def _raise_if_prometheus_is_expected(

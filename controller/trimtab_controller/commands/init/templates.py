@@ -298,6 +298,12 @@ transformers:
     }
     if gateway_namespaces:
         files[KUSTOMIZATION] += _render_gateway(manifests, home, gateway_namespaces, urls.get(REDIS_URL, ""))
+    else:
+        files[KUSTOMIZATION] += f"""\
+# If Redis needs a password, store it, and uncomment the last line:
+#   kubectl create secret generic trimtab-redis -n {home} --from-file=password=FILE
+# components: [{scalar(f"{manifests}/components/redis-password")}]
+"""
     for namespace in others:
         roles = [f"../{manifests}/managed-namespace"]
         if namespace in gateway_namespaces:

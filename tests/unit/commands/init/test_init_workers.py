@@ -85,7 +85,26 @@ def test_a_broker_that_is_not_found_is_asked_for_instead_of_installing_an_empty_
     kube.answers["/api/v1/services"] = {"items": []}
     cli.main(["init", *CELERY])
     assert "no Service of Redis was found" in capsys.readouterr().err
-    assert "components" not in Path("fleet/kustomization.yaml").read_text()
+    assert "components" not in yaml.safe_load(Path("fleet/kustomization.yaml").read_text())
+
+
+def test_the_offered_component_for_a_password_exists():
+    cli.main(["init", *CELERY])
+    last_line = Path("fleet/kustomization.yaml").read_text().splitlines()[-1]
+    (component,) = yaml.safe_load(last_line.removeprefix("# "))["components"]
+    assert "TRIMTAB_REDIS_PASSWORD_FILE" in Path("fleet", component, "kustomization.yaml").read_text()
+
+
+@pytest.mark.parametrize("minimum", [0, 2])
+def test_workers_under_keda_get_a_policy_for_their_scaled_object(kube, minimum):
+    triggers = [{"type": "redis", "metadata": {"listName": "celery", "listLength": "5"}}]
+    spec = {"scaleTargetRef": {"name": "workers"}, "minReplicaCount": minimum, "triggers": triggers}
+    metadata = {"name": "mine", "namespace": "tasks", "resourceVersion": "1"}
+    scaled_object = {"kind": "ScaledObject", "metadata": metadata, "spec": spec}
+    kube.answers["/apis/keda.sh/v1alpha1/namespaces/tasks/scaledobjects"] = {"items": [scaled_object]}
+    assert cli.main(["init", *CELERY]) == 0
+    target = written_spec().scaling.scaleTargetRef
+    assert (target.kind, target.name) == ("ScaledObject", "mine")
 
 
 def test_an_existing_hpa_keeps_its_minimum(kube):
@@ -135,3 +154,9 @@ def test_a_mistake_is_explained_and_nothing_is_written(capsys, flags, code, mess
     assert cli.main(["init", *flags.split()]) == code
     assert message in capsys.readouterr().err
     assert not Path("fleet").exists()
+
+
+def test_a_password_in_the_brokers_url_is_neither_written_nor_printed(capsys):
+    assert cli.main(["init", *CELERY, "--redis-url=redis://:hunter2@broker.tasks:6379/1"]) == 0
+    assert controller_variables() == {"TRIMTAB_REDIS_URL": "redis://broker.tasks:6379/1"}
+    assert "hunter2" not in "".join(capsys.readouterr())
