@@ -76,6 +76,7 @@ class BacklogState:
     Args:
         ready: the ready replicas in the last tick.
         asked_replicas: what its backlog asked for. The policy's `steps` may take several ticks to get there.
+        had_flow: whether its tasks could be followed through the list.
         waiting_since: since when tasks have waited in every tick.
         checkpoint: (time, waiting tasks) from which a list that shows only its length is judged.
         needs: the sliding-window maximum of the replicas that were needed, as (time, replicas) pairs.
@@ -86,6 +87,7 @@ class BacklogState:
     growth: GrowthState
     ready: int
     asked_replicas: int = 0
+    had_flow: bool = False
     rates: BacklogRates = BacklogRates()
     waiting_since: float | None = None
     checkpoint: tuple[float, int] | None = None

@@ -12,16 +12,17 @@ from trimtab_controller.decide.replicas.size.crashes import has_recent_crashes
 from trimtab_controller.decide.replicas.size.slot_limits import has_queue
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.slots_state import SlotsState
 
 
 def choose_method(view: ServiceView, state: ReplicasState) -> tuple[SizingMethod, Scaling | None]:
     """Return the method that sizes the fleet, and the rules in force; no rules if the policy has no `scaling`."""
     slots = state.slots
     method: SizingMethod
-    if slots is not None and can_size_fleet(view, slots, has_crashed=has_recent_crashes(state.crashes)):
-        method = BySlots(slots)
-    elif slots is None and _is_backlog_the_only_measure(view):
+    if _is_backlog_the_only_measure(view, slots):
         method = ByBacklog()
+    elif slots is not None and can_size_fleet(view, slots, has_crashed=has_recent_crashes(state.crashes)):
+        method = BySlots(slots)
     else:
         is_queued = slots is not None and has_queue(view, slots, count_open_work(view, slots))
         is_urgent = is_queued and view.policy.spec.follows_demand
@@ -32,7 +33,9 @@ def choose_method(view: ServiceView, state: ReplicasState) -> tuple[SizingMethod
     return method if has_demand else ByCapacity(), rules
 
 
-def _is_backlog_the_only_measure(view: ServiceView) -> bool:
+def _is_backlog_the_only_measure(view: ServiceView, slots: SlotsState | None) -> bool:
     """Return whether only a `backlog` shows the load. Metrics are better, as they show it while the list is empty."""
     spec = view.policy.spec
-    return spec.backlog is not None and spec.concurrency is None and not reports_own_rate(view)
+    if spec.backlog is None or spec.concurrency is not None:
+        return False
+    return view.has_only_backlog or (slots is None and not reports_own_rate(view))

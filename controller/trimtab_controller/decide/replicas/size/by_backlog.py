@@ -88,14 +88,16 @@ def size_workers(workers: Workers, backlog: BacklogView, before: BacklogState) -
     state = replace(
         before,
         ready=workers.ready,
+        had_flow=backlog.flow is not None,
         waiting_since=waiting_since,
         rates=update_rates(before.rates, backlog, before.ready),
         growth=track_growth(before.growth, backlog.flow, before.ready, workers.ready, workers.now),
     )
-    if backlog.flow is None:
-        sizing = _size_by_length(workers, backlog, state)
-    elif state.rates.speed.per_second:
+    # The first reading of a process has no flow, but the stored rates still hold.
+    if state.rates.speed.per_second and (state.had_flow or before.had_flow):
         sizing = _size_by_rates(workers, backlog, state)
+    elif backlog.flow is None:
+        sizing = _size_by_length(workers, backlog, state)
     else:
         sizing = _size_without_speed(workers, backlog, backlog.flow, state)
     growth = sizing.state.growth
