@@ -35,7 +35,7 @@ class GrowthState:
 
     Args:
         working_replicas: the fleet that was last seen to take tasks, or to have no backlog.
-        moved_at: when it took them; None if that was not during this backlog.
+        moved_at: when a task last left; None if none has during this backlog.
         grew_at: when a replica last became ready during it.
         sample: the latest departures, until they are enough to judge a fleet by.
         sample_replica_seconds: the time that all ready replicas have had for those.

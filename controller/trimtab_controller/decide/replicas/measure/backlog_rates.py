@@ -21,15 +21,20 @@ def update_rates(before: BacklogRates, backlog: BacklogView, ready: int) -> Back
     if flow is None or not flow.before or not ready:
         return before
     expected = before.speed.per_second * ready * flow.seconds
-    has_stood = flow.still_listed > 0 or flow.stayed > ready
+    was_busy = has_stood(flow, ready)
     arrived: float = backlog.waiting - flow.stayed
-    if not has_stood:  # unseen tasks have filled the rest of the workers' time
+    if not was_busy:  # unseen tasks have filled the rest of the workers' time
         arrived = max(backlog.waiting - flow.before + expected, backlog.waiting)
     arrivals = _add(before.arrivals, arrived, flow.seconds, flow)
-    raises_speed = flow.departed > expected and (expected > 0.0 or has_stood)
+    raises_speed = flow.departed > expected and (expected > 0.0 or was_busy)
     if not flow.still_listed and not raises_speed:
         return BacklogRates(before.speed, arrivals)
     return BacklogRates(_add(before.speed, flow.departed, ready * flow.seconds, flow), arrivals)
+
+
+def has_stood(flow: BacklogFlow, ready: int) -> bool:
+    """Return whether tasks have waited for a whole tick: in the list, or more than one in each worker."""
+    return flow.still_listed > 0 or flow.stayed > ready
 
 
 def _add(count: TaskCount, tasks: float, seconds: float, flow: BacklogFlow) -> TaskCount:

@@ -1,9 +1,9 @@
 """Bound the growth of workers whose backlog more replicas do not move: they hang, or share a saturated dependency."""
 
 from dataclasses import replace
-from math import ceil
+from math import ceil, sqrt
 
-from trimtab_controller.decide.replicas.measure.backlog_rates import ENOUGH_TASKS
+from trimtab_controller.decide.replicas.measure.backlog_rates import ENOUGH_TASKS, has_stood
 from trimtab_controller.decide.replicas.size.floor import Floor, lowest_limit
 from trimtab_controller.decide.replicas.size.slot_limits import MIN_UNPROVEN_REPLICAS, UNPROVEN_GROWTH
 from trimtab_controller.decide.replicas.size.workers import WORKER_START_SECONDS
@@ -26,36 +26,55 @@ def track_growth(
 ) -> GrowthState:
     """Note whether a backlog moves, and whether it moves faster than with fewer replicas."""
     if ready > ready_before:
-        return replace(state, grew_at=now)
+        state = replace(state, grew_at=now)
     if flow is None or not flow.before or not ready_before:
         return state
-    # A new worker takes its first tasks even if it then hangs.
-    if flow.departed and (state.grew_at is None or now - state.grew_at > WORKER_START_SECONDS):
-        state = replace(state, working_replicas=ready, moved_at=now)
-    if not flow.still_listed:
+    if flow.departed:
+        state = replace(state, moved_at=now)
+    if _is_working(state, now):
+        state = replace(state, working_replicas=ready)
+    if has_stood(flow, ready_before) and ready <= ready_before:
+        sample = TaskCount(state.sample.tasks + flow.departed, state.sample.seconds + flow.seconds)
+        replica_seconds = state.sample_replica_seconds + ready_before * flow.seconds
+        state = replace(state, sample=sample, sample_replica_seconds=replica_seconds)
+    return _close_sample(state, ready, now)
+
+
+def _is_working(state: GrowthState, now: float) -> bool:
+    """Return whether tasks have just left. A new worker proves nothing, as it takes its first ones even if it hangs."""
+    return state.moved_at == now and (state.grew_at is None or now - state.grew_at > WORKER_START_SECONDS)
+
+
+def _close_sample(state: GrowthState, ready: int, now: float) -> GrowthState:
+    """Store the sample once it has enough tasks, or the fleet has outgrown it."""
+    sample = state.sample
+    if not sample.tasks:
         return state
-    sample = TaskCount(state.sample.tasks + flow.departed, state.sample.seconds + flow.seconds)
-    replica_seconds = state.sample_replica_seconds + ready_before * flow.seconds
-    if sample.tasks < ENOUGH_TASKS:
-        return replace(state, sample=sample, sample_replica_seconds=replica_seconds)
-    replicas = round(replica_seconds / sample.seconds)
+    replicas = round(state.sample_replica_seconds / sample.seconds)
+    if sample.tasks < ENOUGH_TASKS and ready < COMPARED_GROWTH * replicas:
+        return state
     earlier = state.departures.get(replicas, TaskCount())
-    departures = state.departures | {
-        replicas: TaskCount(earlier.tasks + sample.tasks, earlier.seconds + sample.seconds)
-    }
-    state = replace(state, sample=TaskCount(), sample_replica_seconds=0.0, departures=departures)
-    return _compare_fleets(state, replicas, now)
+    count = TaskCount(earlier.tasks + sample.tasks, earlier.seconds + sample.seconds)
+    state = replace(
+        state, sample=TaskCount(), sample_replica_seconds=0.0, departures=state.departures | {replicas: count}
+    )
+    return _compare_fleets(state, replicas, now) if count.tasks >= ENOUGH_TASKS else state
 
 
 def _compare_fleets(state: GrowthState, replicas: int, now: float) -> GrowthState:
-    """Set the useful size if this fleet starts hardly more tasks than a clearly smaller one, and otherwise clear it."""
+    """Bound a fleet that starts hardly more tasks than a clearly smaller one. A bound that fails only doubles."""
     smaller = max((size for size in state.departures if COMPARED_GROWTH * size <= replicas), default=None)
     if smaller is None:
         return state
-    speedup = state.departures[replicas].per_second / state.departures[smaller].per_second
-    if speedup - 1.0 >= MIN_GAIN * (replicas / smaller - 1.0):
-        return replace(state, useful_replicas=None)
-    return replace(state, useful_replicas=ceil(smaller * max(speedup, 1.0)) + 1, judged_at=now, departures={})
+    rps = state.departures[replicas].per_second
+    baseline = state.departures[smaller]
+    highest_speedup = rps / baseline.per_second * (1.0 + 1.0 / sqrt(baseline.tasks))  # by a standard error
+    if highest_speedup - 1.0 >= MIN_GAIN * (replicas / smaller - 1.0):
+        return replace(state, useful_replicas=state.useful_replicas and UNPROVEN_GROWTH * replicas)
+    # The smallest fleet has waited least for the dependency, so it shows best what a replica can do.
+    smallest = min(state.departures)
+    busy_replicas = smallest * max(rps / state.departures[smallest].per_second, 1.0)
+    return replace(state, useful_replicas=min(ceil(busy_replicas) + 1, replicas), judged_at=now, departures={})
 
 
 def growth_limit(state: GrowthState, replicas: int, now: float, *, is_stalled: bool) -> Floor | None:
@@ -65,7 +84,7 @@ def growth_limit(state: GrowthState, replicas: int, now: float, *, is_stalled: b
         is_stalled: whether no task has left for so long that the user should hear of it.
     """
     limits = []
-    if state.moved_at != now:
+    if not _is_working(state, now):
         most = max(UNPROVEN_GROWTH * state.working_replicas, MIN_UNPROVEN_REPLICAS, replicas)
         limits.append(Floor(most, (Code.NothingLeaves if is_stalled else Code.UntilTasksLeave)(replicas=most)))
     if state.useful_replicas is not None:

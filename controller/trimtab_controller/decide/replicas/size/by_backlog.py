@@ -22,7 +22,7 @@ WAIT_SHARE = 0.2
 """The part of the latency target that a backlog may take. Higher saves replicas, but leaves less for the task."""
 DRAIN_SHARE = 0.6
 """The part of the target for a startup and the rest of a backlog. Higher saves replicas, but leaves less for errors."""
-DRAIN_STARTUP_SHARE = 0.25
+DRAIN_STARTUP_SHARE = 0.5
 """A backlog gets at least this share of a startup time to drain. Less starts replicas that find it gone."""
 MARGIN = 0.5
 """The spare replicas, as a multiple of the load's square root. It shrinks as the target allows longer waits."""
@@ -184,7 +184,7 @@ def _size_by_length(workers: Workers, backlog: BacklogView, state: BacklogState)
             lasting = _note_shortage(lasting, workers.now)
             lasting = replace(lasting, replicas=max(lasting.replicas, ceil(LENGTH_GROWTH * workers.ready)))
     # A length cannot show that nothing leaves.
-    growth = replace(growth, working_replicas=workers.ready, moved_at=workers.now)
+    growth = replace(growth, working_replicas=workers.ready, moved_at=workers.now, grew_at=None)
     checkpoint = (workers.now, backlog.waiting) if is_due or is_starting else (checked_at, waiting_before)
     waited_seconds = workers.now - (state.waiting_since or workers.now)
     reason = Code.TasksWait(waiting=backlog.waiting, seconds=waited_seconds, needed=lasting.replicas)

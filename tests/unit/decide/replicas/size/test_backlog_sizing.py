@@ -82,8 +82,8 @@ def test_the_replicas_for_a_backlog_leave_and_those_for_the_arrivals_stay():
 
 
 def test_a_dropped_batch_gets_all_its_replicas_within_one_startup():
-    service = Service([*paced(0.5, end=300.0), *600 * [300.0]]).with_spec(scaling=SCALING | {"warmUp": "30s"})
-    assert service.run(minutes=6).sizes[-1] > 22  # beyond two of the policy's steps
+    service = Service([*paced(0.5, end=300.0), *2000 * [300.0]]).with_spec(scaling=SCALING | {"warmUp": "30s"})
+    assert service.run(minutes=6).sizes[-1] > 44  # beyond three of the policy's steps
 
 
 def test_a_backlog_that_ends_within_a_fifth_of_the_target_starts_nothing():
