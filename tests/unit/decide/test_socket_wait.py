@@ -28,6 +28,7 @@ from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.model.snapshot import Known, QueueView
+from trimtab_controller.model.step_states import SilenceState
 from trimtab_controller.observe.prometheus.promql import optional_queries_for
 
 SLO = {"latency": "3s"}
@@ -176,6 +177,12 @@ def test_a_queue_tells_an_overload_from_a_network_fault_and_adds_no_steps_of_its
     rules = demand_policy(40, slo=SLO, concurrency={"perInstance": 1})
     plan = play((silent(), 6), rules=rules, published=published(4), queue=Known(QueueView(depth, 4, has_counters=True)))
     assert plan.desired_replicas == replicas
+
+
+def test_a_silent_fleet_that_already_has_the_steps_replicas_does_not_wait_for_a_new_pod():
+    state = replace(NOTHING.replicas, silence=SilenceState(1000.0, 4, is_first=False))
+    service = snapshot(silent(), at=1400.0, hpa=hpa(4, 40), scale=scale(4))
+    assert decide(RULES, service, replace(NOTHING, replicas=state))[0].desired_replicas == 8
 
 
 def test_silence_without_a_late_scrape_teaches_nothing_about_the_capacity():

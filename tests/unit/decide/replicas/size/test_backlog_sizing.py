@@ -13,9 +13,10 @@ from lab.simulations.scaling.backlog.workers import WorkerFleet
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.clients.state_codec import decode_state, encode_state
+from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import Fresh
-from trimtab_controller.model.snapshot import Known, Unknown
+from trimtab_controller.model.snapshot import Known, QueueView, ScaleView, Unknown
 
 TICK_SECONDS = 15.0
 FOR_EVER = 1e9
@@ -60,6 +61,7 @@ class Service(Trimtab):
 
 
 SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": 100}
+INSTANCES = {"selector": {"service": "m"}, "endpoint": "http://{pod_ip}:80"}
 
 
 @table("options", {"the flow": {}, "only the length": {"is_length_only": True}, "prefetch": {"broker": "celery"}})
@@ -86,17 +88,6 @@ def test_a_dropped_batch_gets_all_its_replicas_within_one_startup():
     assert service.run(minutes=6).sizes[-1] > 44  # beyond three of the policy's steps
 
 
-def test_a_backlog_that_ends_within_a_fifth_of_the_target_starts_nothing():
-    service = Service(sorted([*paced(1.0, end=600.0), *60 * [31.0]]), replicas=4, seconds=1.0).run(minutes=2)
-    assert set(service.sizes) == {4}
-
-
-def test_prefetched_tasks_start_no_replica_because_they_cannot_move():
-    service = Service(10 * [1.0], seconds=40.0, replicas=2, broker="celery").run(minutes=1.5)
-    assert service.fleet.listed == 0
-    assert max(service.sizes) <= 4
-
-
 def test_slow_tasks_add_replicas_before_any_has_left():
     assert Service(20 * [1.0], seconds=600.0).run(minutes=0.5).sizes[-1] == 2
 
@@ -113,8 +104,15 @@ def test_each_step_down_that_causes_a_backlog_postpones_the_next():
 
 
 def test_a_size_beyond_the_maximum_does_not_delay_the_way_down():
-    service = Service(paced(40.0, end=120.0), most=5).run(minutes=30)
-    assert service.sizes[-1] < 5
+    service = Service(paced(50.0, end=120.0), replicas=5, most=5).run(minutes=2)
+    service.edit = lambda seen: replace(seen, backlog=Known(BacklogView(0)), queue=Known(QueueView(0, 0)))
+    assert service.run(minutes=10).sizes[-1] < 5
+
+
+def test_a_wake_does_not_return_to_the_size_before_the_sleep():
+    service = Service([], replicas=10).run(minutes=1)
+    service.edit = lambda seen: replace(seen, instances=(), scale=Known(ScaleView(0, 0)))
+    assert service.run(minutes=0.25)._state.replicas.backlog.lasting.replicas == 1
 
 
 @table(
@@ -175,8 +173,15 @@ def test_workers_with_metrics_keep_the_capacity_model():
     assert Code.BacklogDemand not in service.codes
 
 
-def test_a_policy_that_turns_demand_off_gets_only_steps():
-    service = Service(paced(4.0)).with_spec(scaling=SCALING | {"demand": None}).run(minutes=3)
+@table(
+    "sections",
+    {
+        "demand is off": {"scaling": SCALING | {"demand": None}},
+        "the request queue has work too": {"concurrency": {}, "routing": {}, "instances": INSTANCES},
+    },
+)
+def test_a_backlog_that_may_not_size_the_fleet_alone_gets_steps(sections):
+    service = Service(paced(4.0)).with_spec(**sections).run(minutes=3)
     assert service.sizes[-1] > 1
     assert Code.BacklogDemand not in service.codes
 

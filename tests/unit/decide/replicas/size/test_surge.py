@@ -5,22 +5,27 @@ from math import ceil
 
 import pytest
 from support.decide.decide_world import NOTHING, hpa, instance, policy, scale, snapshot
-from support.decide.tables import table
+from support.decide.tables import service, table, tick_of
 from support.stored_data import rewritten_by_previous_release
 
 from trimtab_common.signals import Signal
 from trimtab_controller.clients.state_codec import decode_state, encode_state
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.measure.latency_slope import record_totals
+from trimtab_controller.decide.replicas.size.surge import track_surge
 from trimtab_controller.model.plan import SurgeCalculation
 from trimtab_controller.model.reason import Code
+from trimtab_controller.model.replicas_state import CapacityModel
 from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.snapshot import Known
+from trimtab_controller.model.surge_state import ReadyReplicas, ScrapeTotals, SurgeState, TotalsHistory
 from trimtab_controller.model.tick_record import demand_report
 
 TICK_SECONDS = 15
 WINDOW_TICKS = 4
 FULL_RPS = 10.0
 STARTUP_TICKS = 4
+SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": 2, "maxReplicas": 100, "warmUp": "1m"}
 
 
 class Server:
@@ -70,8 +75,7 @@ class Fleet:
     """Two servers behind round robin, half busy for ten minutes. Their number follows the HPA's minimum."""
 
     def __init__(self, **scaling):
-        rules = {"scaleTargetRef": {"name": "m"}, "minReplicas": 2, "maxReplicas": 100, "warmUp": "1m"}
-        self.policy = policy(signals={"preset": "fastapi"}, slo={"latency": "1s"}, scaling=rules | scaling)
+        self.policy = policy(signals={"preset": "fastapi"}, slo={"latency": "1s"}, scaling=SCALING | scaling)
         self.state = NOTHING
         self.now = 100_000
         self.bounds = hpa(2, 100).value
@@ -90,8 +94,8 @@ class Fleet:
                 server.serve(self.now, rps / len(ready), min(full_rps, total_rps / len(ready)), delay_seconds)
             self.now += TICK_SECONDS
             readings = {"hpa": Known(self.bounds), "scale": scale(len(self.servers))}
-            service = snapshot([server.report() for server in ready], self.now, **readings)
-            plan, self.state = decide(self.policy, service, self.state)
+            seen = snapshot([server.report() for server in ready], self.now, **readings)
+            plan, self.state = decide(self.policy, seen, self.state)
             self._apply(plan)
         return self
 
@@ -183,6 +187,65 @@ def test_servers_that_answer_again_after_a_surge_show_their_capacity_and_start_n
     fleet.run(minutes=10, rps=50.0)
     assert fleet.surges[0].capacity == pytest.approx(FULL_RPS, rel=0.15)
     assert max(fleet.sizes) <= 10
+
+
+SURGE = SurgeState(985.0, arriving_rps=50.0, full_rps=10.0, slope=0.5)
+
+
+def totals(*intervals):
+    """Return a server's scrapes until 1000, from the throughput and the latency of each interval of 15 s."""
+    scrapes = [ScrapeTotals(1000.0 - TICK_SECONDS * len(intervals), 0.0, 0.0)]
+    for rps, seconds in intervals:
+        at, finished, total = scrapes[-1]
+        scrapes.append(
+            ScrapeTotals(at + TICK_SECONDS, finished + TICK_SECONDS * rps, total + TICK_SECONDS * rps * seconds)
+        )
+    return tuple(scrapes)
+
+
+def reporting(name, scrape, **fields):
+    signals = {Signal.FINISHED: scrape.finished, Signal.LATENCY_SUM: scrape.seconds}
+    return instance(name, cpu=None, optional_signals=signals | fields.pop("optional", {}), **fields)
+
+
+def continue_surge(late, punctual_rps):
+    """Return the surge of ten replicas, of which two have these scrapes, and the others no backlog."""
+    servers = [reporting(f"old-{number}", late[-1], rate=10.0, latency=30.0) for number in range(2)]
+    servers += [instance(f"new-{number}", cpu=None, rate=punctual_rps, latency=0.1) for number in range(8)]
+    history = TotalsHistory({"old-0": late, "old-1": late}, (ReadyReplicas(0.0, 10),))
+    view = service(servers, policy(signals={"preset": "fastapi"}, slo={"latency": "1s"}, scaling=SCALING))
+    return track_surge(tick_of(view, CapacityModel(totals=history)), SURGE)
+
+
+def test_replicas_without_a_backlog_overrule_the_slope():
+    assert continue_surge(totals((10, 30), (10, 40)), punctual_rps=4.0).arriving_rps == pytest.approx(40.0)
+
+
+def test_the_end_of_a_backlog_does_not_raise_the_capacity():
+    assert continue_surge(totals((20, 40), (20, 30)), punctual_rps=4.0).full_rps == 10.0
+
+
+def test_a_surge_lasts_while_only_its_old_replicas_are_late():
+    assert not continue_surge(totals((5, 40), (5, 30)), punctual_rps=4.0).is_over
+
+
+def record(earlier, latest, **optional):
+    rules = policy(signals={"preset": "fastapi"}, slo={"latency": "1s"}, scaling=SCALING)
+    view = service([reporting("m-0", latest, rate=1.0, latency=30.0, **optional)], rules)
+    return record_totals(view, TotalsHistory({"m-0": earlier}, ())).scrapes["m-0"]
+
+
+@pytest.mark.parametrize(("rps", "seconds", "kept"), [(1, 30, 6), (1, 0.5, 3), (20, 30, 3)])
+def test_a_late_server_keeps_its_scrapes_until_they_hold_enough_requests(rps, seconds, kept):
+    *earlier, latest = totals(*5 * [(rps, seconds)])
+    assert len(record(tuple(earlier), latest)) == kept
+
+
+def test_a_scrape_that_has_waited_is_dated_by_its_end():
+    latest = totals((1, 30))[-1]
+    (prompt,) = record((), latest)
+    (delayed,) = record((), latest, optional={Signal.SCRAPE_DURATION: 3.0})
+    assert delayed.at - prompt.at == 3.0
 
 
 def test_one_late_replica_of_three_is_no_surge():
