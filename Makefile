@@ -80,11 +80,11 @@ test-cluster: PARALLEL ?= -n 2 --dist loadgroup
 test-cluster: test-tools cluster  ## a real Kubernetes control plane
 	@$(PYTEST) --tier cluster $(PARALLEL)
 
-test-servers: env  ## real Ollama, llama.cpp, FastAPI, Gradio, BentoML, Cog, MLServer, Celery, RQ and Dramatiq
+test-servers: env  ## real Ollama, llama.cpp, FastAPI, Gradio, BentoML, Cog, MLServer, Celery, RQ, Dramatiq and Valkey
 	@hack/tools.sh integration
 	@hack/servers.sh
 	@hack/python-servers.sh $(BIN)/python kserve tasks web
-	@$(PYTEST) --tier servers tests/servers
+	@$(PYTEST) --tier servers tests/servers tests/integration/observe/test_backlog_servers.py
 
 test-realtime: test-tools cluster  ## kills, hangs, failovers, the tutorial and packaging: serially, on an otherwise idle machine
 	@hack/tools.sh integration

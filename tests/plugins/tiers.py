@@ -55,7 +55,7 @@ def tier_of(item):
         return "realtime"
     if item.get_closest_marker("cluster") or CONTROL_PLANE_FIXTURES & set(getattr(item, "fixturenames", ())):
         return "cluster"
-    if folder == "servers":
+    if folder == "servers" or item.get_closest_marker("servers"):
         return "servers"
     if folder not in VIRTUAL_TIME_FOLDERS:
         return "integration"

@@ -1,30 +1,39 @@
-"""A backlog is measured alike on the oldest supported Redis, on a cluster, and on Valkey if that is installed."""
-
-import shutil
+"""A backlog is measured alike on the oldest supported Redis, on a cluster, and on Valkey."""
 
 import pytest
 from support.backlog_reading import START, URGENT, celery_task, delay, heartbeat, ids, prefetch, reading
 from support.redis_lab import RedisServer, oldest_redis, until
 from support.redis_topology import shard_of, three_shards
 
+from lab.real_servers.gguf_servers import PROGRAMS as INSTALLED
 from trimtab_controller.model.backlog import BacklogFlow
 
 pytestmark = pytest.mark.integration
 
-PROGRAMS = {"oldest": oldest_redis(), "installed": "redis-server"}
-if valkey := shutil.which("valkey-server"):
-    PROGRAMS["valkey"] = valkey
+VALKEY = INSTALLED / "valkey-server/bin/valkey-server"
+NEEDS_VALKEY = [pytest.mark.servers, pytest.mark.skipif(not VALKEY.exists(), reason="run `make test-servers`")]
 
 
-@pytest.fixture(scope="module", params=[f"{name} {layout}" for name in PROGRAMS for layout in ("server", "cluster")])
-def deployment(request, tmp_path_factory):
-    name, layout = request.param.split()
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(oldest_redis(), id="oldest"),
+        pytest.param("redis-server", id="installed"),
+        pytest.param(str(VALKEY), id="valkey", marks=NEEDS_VALKEY),
+    ],
+)
+def program(request):
+    return request.param
+
+
+@pytest.fixture(scope="module", params=["server", "cluster"])
+def deployment(request, program, tmp_path_factory):
     folder = tmp_path_factory.mktemp("broker")
-    if layout == "cluster":
-        with three_shards(folder, replicas=0, program=PROGRAMS[name]) as cluster:
+    if request.param == "cluster":
+        with three_shards(folder, replicas=0, program=program) as cluster:
             yield cluster.url, cluster.client
     else:
-        with RedisServer(folder, program=PROGRAMS[name]) as server, server.client() as client:
+        with RedisServer(folder, program=program) as server, server.client() as client:
             yield server.url, client
 
 
@@ -63,9 +72,8 @@ def test_due_tasks_of_rq_and_dramatiq_count(broker):
     assert (view.listed, view.scheduled, view.running) == (2, 2, 0)
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
 def test_the_server_accepts_the_advised_acl_and_then_refuses_nothing(tmp_path, program):
-    with RedisServer(tmp_path, program=PROGRAMS[program]) as server, server.client() as client:
+    with RedisServer(tmp_path, program=program) as server, server.client() as client:
         client.lpush("celery", celery_task())
         prefetch(client, celery_task())
         basics = ("on", ">password", "resetchannels", "+@connection", "+cluster|slots", "+info")

@@ -31,7 +31,7 @@ def replicas_for(view, *, workers=FOUR, speed=ONE_A_SECOND, arriving_rps=None, *
     {
         "a wait within a fifth of the target": (backlog(45, before=61, still_listed=1), 3.5, 4),
         "a longer one": (backlog(108, before=68, still_listed=8), 3.5, 8),
-        "the arrivals get a margin": (backlog(60, before=61, still_listed=1), 3.9, 5),
+        "the arrivals get a margin": (backlog(50, before=61, still_listed=1), 3.85, 5),
         "prefetched tasks cannot move": (backlog(1, 500, before=561, still_listed=1, still_prefetched=500), 2.0, 5),
     },
 )
