@@ -23,10 +23,12 @@ class BacklogRates:
     Args:
         speed: the tasks that were started, in seconds of one replica. It outlasts the backlog.
         arrivals: those of the current backlog.
+        last_arrived: those of its latest tick, including a batch.
     """
 
     speed: TaskCount = TaskCount()
     arrivals: TaskCount = TaskCount()
+    last_arrived: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

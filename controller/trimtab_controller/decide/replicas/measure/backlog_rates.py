@@ -4,8 +4,10 @@ Both show only while tasks wait. A task that stayed in the list for a whole tick
 that no task passed unseen. Without one, the counts are lower bounds.
 """
 
+from dataclasses import replace
 from math import exp
 
+from trimtab_controller.decide.replicas.measure.arrival_rate import LASTING_GROWTH_FACTOR
 from trimtab_controller.model.backlog import BacklogFlow, BacklogView
 from trimtab_controller.model.backlog_state import BacklogRates, TaskCount
 
@@ -19,17 +21,19 @@ def update_rates(before: BacklogRates, backlog: BacklogView, ready: int) -> Back
     """Return the rates after a tick in which `ready` replicas have worked on a backlog."""
     flow = backlog.flow
     if flow is None or not flow.before or not ready:
-        return before
+        return replace(before, last_arrived=backlog.waiting if backlog.arrived is None else backlog.arrived)
     expected = before.speed.per_second * ready * flow.seconds
     was_busy = has_stood(flow, ready)
     arrived: float = backlog.waiting - flow.stayed
     if not was_busy:  # unseen tasks have filled the rest of the workers' time
         arrived = max(backlog.waiting - flow.before + expected, backlog.waiting)
-    arrivals = _add(before.arrivals, arrived, flow.seconds, flow)
+    # A batch comes within one tick, and is a backlog instead of a rate.
+    lasting = min(arrived, LASTING_GROWTH_FACTOR * max(before.last_arrived, expected, ENOUGH_TASKS / 2.0))
+    arrivals = _add(before.arrivals, lasting, flow.seconds, flow)
     raises_speed = flow.departed > expected and (expected > 0.0 or was_busy)
     if not flow.still_listed and not raises_speed:
-        return BacklogRates(before.speed, arrivals)
-    return BacklogRates(_add(before.speed, flow.departed, ready * flow.seconds, flow), arrivals)
+        return BacklogRates(before.speed, arrivals, arrived)
+    return BacklogRates(_add(before.speed, flow.departed, ready * flow.seconds, flow), arrivals, arrived)
 
 
 def has_stood(flow: BacklogFlow, ready: int) -> bool:

@@ -31,8 +31,12 @@ class ByBacklog:
     def measure(self, view: ServiceView, states: FloorStates) -> Load:  # noqa: ARG002 - it has no such floor
         """Return the whole load, which lacks no data while the backlog and the pods are known."""
         load = measure_load(view)
-        is_complete = known(view.service.backlog) is not None and view.service.instances_complete
-        return replace(load, level=replace(load.level, missing=())) if is_complete else load
+        backlog = known(view.service.backlog)
+        if backlog is None or not view.service.instances_complete:
+            return load
+        running = len(view.serving) if backlog.running is None else backlog.running  # at least one each, if any waits
+        queue = load.queue and replace(load.queue, in_flight=running)
+        return replace(load, level=replace(load.level, missing=()), queue=queue)
 
     def size(self, tick: Tick, state: ReplicasState) -> tuple[DemandEstimate, ReplicasState]:
         """Return the replicas that the arrivals and the backlog need, and the state with this tick's flow."""
@@ -48,7 +52,11 @@ class ByBacklog:
             state = replace(state, recent_demand=RecentDemandState())
         sizing = size_workers(workers, backlog, before)
         replicas = sizing.floor.replicas
-        needs = sliding_window_max(before.needs, replicas, view.now, STABILIZATION_SECONDS)
+        earlier_needs = before.needs
+        if sizing.held is not None and sizing.held.code is Code.WorkersDoNotHelp:  # so there is no reason to keep them
+            earlier_needs = ()
+            state = replace(state, recent_demand=RecentDemandState())
+        needs = sliding_window_max(earlier_needs, replicas, view.now, STABILIZATION_SECONDS)
         lasting_replicas = sizing.state.lasting.replicas
         speed = sizing.state.rates.speed.per_second
         demand = DemandEstimate(

@@ -20,7 +20,7 @@ from trimtab_controller.model.reason import Code, Reason
 
 WAIT_SHARE = 0.2
 """The part of the latency target that a backlog may take. Higher saves replicas, but leaves less for the task."""
-DRAIN_SHARE = 0.6
+DRAIN_SHARE = 0.5
 """The part of the target for a startup and the rest of a backlog. Higher saves replicas, but leaves less for errors."""
 DRAIN_STARTUP_SHARE = 0.5
 """A backlog gets at least this share of a startup time to drain. Less starts replicas that find it gone."""

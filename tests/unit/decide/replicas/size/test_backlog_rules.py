@@ -66,6 +66,12 @@ def test_the_rates_are_exact_only_if_tasks_have_stayed(view, speed, arrived):
     assert rates.arrivals == TaskCount(arrived, 15.0)
 
 
+@pytest.mark.parametrize(("last_arrived", "counted"), [(3, 20), (700, 700)], ids=["a batch", "a lasting rise"])
+def test_many_arrivals_count_as_a_rate_only_from_their_second_tick(last_arrived, counted):
+    rates = update_rates(BacklogRates(last_arrived=last_arrived), backlog(702, before=3, still_listed=2), ready=1)
+    assert rates.arrivals.tasks == counted
+
+
 def useful_replicas(earlier, flow, *, useful=None):
     """Return the bound after a tick of twelve replicas."""
     departures = {replicas: TaskCount(tasks, tasks / rps) for replicas, (tasks, rps) in earlier.items()}

@@ -126,10 +126,16 @@ def test_workers_that_hang_do_not_reach_the_maximum(seconds, most):
 
 
 def test_a_saturated_dependency_returns_the_fleet_to_its_useful_size_and_is_tried_again():
-    service = Service(paced(3.0), dependency=2).run(minutes=12)
-    assert service.sizes[-1] <= 4
+    service = Service(paced(3.0), dependency=2).run(minutes=4)
+    assert service.sizes[-1] <= 4 < max(service.sizes)
     assert Code.WorkersDoNotHelp in service.codes
-    assert service.run(minutes=12).sizes[-1] > service.sizes[47]
+    assert service.run(minutes=15).sizes[-1] > service.sizes[15]
+
+
+def test_an_overload_names_the_tasks_that_run():
+    service = Service(paced(4.0), most=2)
+    service.edit = lambda seen: replace(seen, backlog=Known(replace(seen.backlog.value, running=2)))
+    assert "while 2 run" in str(service.run(minutes=3).plan.overload.reason)
 
 
 def test_a_flow_that_is_too_fast_to_follow_is_judged_by_its_length():
