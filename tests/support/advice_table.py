@@ -99,6 +99,13 @@ MENTIONS = {
     (TROUBLESHOOTING_PAGE, "kubectl apply --server-side"): "names a deployment tool",
     (GITOPS_PAGE, "kubectl replace"): "warns against it",
     (HPA_PAGE, "kubectl scale"): "says that the HPA undoes it",
+    (HPA_PAGE, "kubectl apply"): "names a deployment tool",
+    (HPA_PAGE, "kubectl edit"): "names a way to edit by hand, without a command",
+    (HPA_PAGE, "kubectl patch"): "names a way to edit by hand, without a command",
+    (
+        "docs/scale-workers.md",
+        """kubectl -n tasks patch deploy/workers -p '{"spec":{"template":{"spec":{"terminationGracePeriodSeconds":600}}}}'""",  # noqa: E501 - as the page has it
+    ): "changes neither replicas nor an autoscaler",
 }
 """(page, text) -> why it is no advice."""
 

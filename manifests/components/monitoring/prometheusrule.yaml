@@ -66,7 +66,7 @@ spec:
             summary: Writes by {{ $labels.actuator }} fail on {{ $labels.pod }}.
         - alert: TrimtabHeld
           # Excludes intentional holds (paused, at zero, owned by another controller), cooldowns, and the next alert.
-          expr: trimtab_held{reason!~"Paused|LeftAlone|AtZero|NoUtilization|NotCounted|GpuPoolNoMargin|KeptByTrigger|CpuTargetPreventsBatches|Cooldown|NotCalm|RecentDemand|OpenWork|SurgeReserve|SlotsNotKnown|QueuedInServers|RollingOut|GradualScaleIn|ReplicasComing|Unused|Asleep|LeavingSleep|SurplusReplicas"} == 1
+          expr: trimtab_held{reason!~"Paused|LeftAlone|AtZero|NoUtilization|NotCounted|GpuPoolNoMargin|KeptByTrigger|CpuTargetPreventsBatches|Cooldown|NotCalm|RecentDemand|OpenWork|SurgeReserve|SlotsNotKnown|UntilTasksLeave|TasksScheduled|QueuedInServers|RollingOut|GradualScaleIn|ReplicasComing|Unused|Asleep|LeavingSleep|SurplusReplicas"} == 1
           for: 30m
           labels: { severity: warning }
           annotations:
