@@ -34,7 +34,7 @@ def choose_method(view: ServiceView, state: ReplicasState) -> tuple[SizingMethod
 
 
 def _is_backlog_the_only_measure(view: ServiceView, slots: SlotsState | None) -> bool:
-    """Return whether only a `backlog` shows the load. Metrics are better, as they show it while the list is empty."""
+    """Return whether only a `backlog` shows the load. Metrics take precedence, as some lists show only a length."""
     spec = view.policy.spec
     if spec.backlog is None or spec.concurrency is not None:
         return False
