@@ -235,9 +235,10 @@ def test_a_long_prompt_is_not_retried_on_a_server_that_is_too_small(fleet):
 @BOTH
 def test_an_adapter_that_servers_load_on_demand_spreads_over_those_that_can(fleet, target):
     able = [start(fleet, f"able{n}", resolvable=["sql"]) for n in range(6)]
-    unable = start(fleet, "unable")
+    unable = start(fleet, "unable", adapters=["own"])
     fleet.publish("chat", [*able, unable], **LLM)
     gateway = fleet.gateway(target)
+    eventually(lambda: "own" in listed(gateway))  # a server without a list is assumed to have the others' models
     eventually(lambda: post(gateway, model="sql", prompt="a").ok and "sql" in listed(gateway))
     names = {server.name for server in able}
     eventually(lambda: servers_of(gateway, model="sql") == names)

@@ -169,7 +169,8 @@ def test_the_totals_give_the_mean_latency_in_seconds(read, preset, release, vari
     instances, _, optional = read[preset, release, variant]
     (samples,) = instances.values()
     (totals,) = optional.values()
-    if isinstance(samples[Signal.LATENCY], Fresh):
+    has_token_target = Signal.TTFT in load_preset(preset).queries  # in `read`, and an LLM's totals are not queried
+    if isinstance(samples[Signal.LATENCY], Fresh) and not has_token_target:
         assert totals[Signal.LATENCY_SUM] / totals[Signal.FINISHED] == pytest.approx(samples[Signal.LATENCY].value)
     else:
         assert Signal.LATENCY_SUM not in totals
