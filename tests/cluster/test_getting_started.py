@@ -138,6 +138,7 @@ OF_THEIR_OWN |= {"docs/tutorial.md", "README.md", "README.zh.md"}  # tests/integ
 OF_THEIR_OWN |= {"docs/profiles.md"}  # test_validate_profiles.py
 OF_THEIR_OWN |= {"docs/job-operations.md"}  # test_job_operators.py
 OF_THEIR_OWN |= {"lab/e2e/README.md"}  # needs the node of `make e2e`
+OF_THEIR_OWN |= {"docs/scale-workers.md"}  # the Celery suite of `make e2e`
 OF_THEIR_OWN |= {"docs/results.md"}  # benchmarks, which take minutes
 """Pages that have another test for their commands, or another place in this one."""
 
