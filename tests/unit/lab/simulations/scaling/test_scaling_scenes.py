@@ -11,7 +11,7 @@ from lab.simulations.scaling.random import command as random_scenes
 from lab.simulations.scaling.scene import Load, Mix, Result, Scene, Totals
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.policy.signals import Signals
-from trimtab_common.signals import Signal
+from trimtab_common.signals import TOTAL_SIGNALS, Signal
 from trimtab_controller.model.sample import Fresh
 
 WORK = Mix(0.0, WORK_UNITS)
@@ -34,8 +34,9 @@ def test_a_server_without_tokens_has_just_the_load_signals_of_its_preset(profile
     config = Signals(preset=profile.preset)
     instance = observe_instances(observations[-1], config, profile)[0]
     fresh = {signal for signal, sample in instance.signals.items() if isinstance(sample, Fresh)}
-    assert fresh == load_preset(profile.preset).queries.keys() - {Signal.MEMORY, Signal.TTFT, Signal.REJECTIONS}
-    assert not instance.optional_signals
+    expected = load_preset(profile.preset).queries.keys() - {Signal.MEMORY, Signal.TTFT, Signal.REJECTIONS}
+    assert fresh == expected - TOTAL_SIGNALS
+    assert instance.optional_signals.keys() == expected & TOTAL_SIGNALS
     assert bool(query_fleet_quantiles(observations[-1], config, profile)) == (profile.preset != "triton")
 
 
