@@ -23,7 +23,7 @@ class Clock:
     """The operating system's clock, and the ways to wait on it."""
 
     is_simulated = False
-    """Whether its time is unrelated to that of real machines, so that a difference is no fault."""
+    """Whether this is a simulated clock, whose offset from a server's clock is not reported as clock skew."""
 
     def time(self) -> float:
         """Return the wall-clock time in seconds since the epoch. It may jump in either direction."""

@@ -230,7 +230,7 @@ def test_shows_a_bullmq_queue_and_a_plain_list_in_place_of_the_unused_queue(run_
 
 @pytest.fixture
 def after(monkeypatch, clock):
-    """Turns an action into a pause of the command that takes so many seconds."""
+    """Return a stand-in for the command's sleep, which runs an action and advances the clock."""
     monkeypatch.setattr(SYSTEM_CLOCK, "time", clock.time)
     return lambda seconds, action: lambda: (action(), clock.advance(seconds))
 

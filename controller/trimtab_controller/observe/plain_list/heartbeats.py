@@ -35,7 +35,7 @@ class HeartbeatListener:
         self.refusal = ""
 
     def read(self, at: float) -> dict[str, int]:
-        """Return the running tasks of each worker that has reported lately. After a failure, none has."""
+        """Return the running tasks of each worker with a recent heartbeat. After a failure, the result is empty."""
         self.refusal = ""
         try:
             if self._connection is None:

@@ -19,7 +19,7 @@ MIN_MET_PERCENT = 72.0
 GOAL_MET_PERCENT = 85.0
 MAXIMA = {"late_ratio": 0.6, "hours_ratio": 0.62, "runaway_%": 6.0}
 MIN_SCENES_TO_FAIL = 200
-"""The scenes differ so much that fewer often miss a limit by chance."""
+"""The variance between scenes is high, so a smaller sample often misses a limit by chance."""
 
 
 class Outcome(NamedTuple):

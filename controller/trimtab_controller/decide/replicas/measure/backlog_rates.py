@@ -23,7 +23,7 @@ def update_rates(before: BacklogRates, backlog: BacklogView, ready: int) -> Back
     if flow is None or not flow.before or not ready:
         return replace(before, last_arrived=backlog.waiting if backlog.arrived is None else backlog.arrived)
     expected = before.speed.per_second * ready * flow.seconds
-    was_busy = has_stood(flow, ready)
+    was_busy = has_waited_a_tick(flow, ready)
     arrived: float = backlog.waiting - flow.stayed
     if not was_busy:  # unseen tasks have filled the rest of the workers' time
         arrived = max(backlog.waiting - flow.before + expected, backlog.waiting)
@@ -36,7 +36,7 @@ def update_rates(before: BacklogRates, backlog: BacklogView, ready: int) -> Back
     return BacklogRates(_add(before.speed, flow.departed, ready * flow.seconds, flow), arrivals, arrived)
 
 
-def has_stood(flow: BacklogFlow, ready: int) -> bool:
+def has_waited_a_tick(flow: BacklogFlow, ready: int) -> bool:
     """Return whether tasks have waited for a whole tick: in the list, or more than one in each worker."""
     return flow.still_listed > 0 or flow.stayed > ready
 

@@ -74,7 +74,7 @@ def record_totals(view: ServiceView, before: TotalsHistory | None) -> TotalsHist
 
 
 def recent_throughput(history: TotalsHistory | None, members: Iterable[Member]) -> float | None:
-    """Return what one of these servers has lately finished per second, plus a standard error; None if that is unknown.
+    """Return these servers' recent throughput per server, plus a standard error; None if that is unknown.
 
     Unlike a rate from Prometheus, it is right from a server's second scrape on.
     """

@@ -10,7 +10,7 @@ from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import RequestCount, SleepState
 from trimtab_controller.model.snapshot import Known, known
 
-UNKNOWN_CALLERS = "whether somebody waits for a server"
+UNKNOWN_CALLERS = "whether requests are waiting for a server"
 MIN_IN_FLIGHT = 0.5
 """Clients' counts are fractional, so less than half a request counts as none."""
 RATE_MEMORY_WINDOWS = 2.0

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from math import ceil, sqrt
 
-from trimtab_controller.decide.replicas.measure.backlog_rates import ENOUGH_TASKS, has_stood
+from trimtab_controller.decide.replicas.measure.backlog_rates import ENOUGH_TASKS, has_waited_a_tick
 from trimtab_controller.decide.replicas.size.floor import Floor, lowest_limit
 from trimtab_controller.decide.replicas.size.slot_limits import MIN_UNPROVEN_REPLICAS, UNPROVEN_GROWTH
 from trimtab_controller.decide.replicas.size.workers import WORKER_START_SECONDS
@@ -33,7 +33,7 @@ def track_growth(
         state = replace(state, moved_at=now)
     if _is_working(state, now):
         state = replace(state, working_replicas=ready)
-    if has_stood(flow, ready_before) and ready <= ready_before:
+    if has_waited_a_tick(flow, ready_before) and ready <= ready_before:
         sample = TaskCount(state.sample.tasks + flow.departed, state.sample.seconds + flow.seconds)
         replica_seconds = state.sample_replica_seconds + ready_before * flow.seconds
         state = replace(state, sample=sample, sample_replica_seconds=replica_seconds)
@@ -68,8 +68,10 @@ def _compare_fleets(state: GrowthState, replicas: int, now: float) -> GrowthStat
         return state
     rps = state.departures[replicas].per_second
     baseline = state.departures[smaller]
-    highest_speedup = rps / baseline.per_second * (1.0 + 1.0 / sqrt(baseline.tasks))  # by a standard error
-    if highest_speedup - 1.0 >= MIN_GAIN * (replicas / smaller - 1.0):
+    standard_error = 1.0 / sqrt(baseline.tasks)
+    highest_speedup = rps / baseline.per_second * (1.0 + standard_error)
+    expected_gain = replicas / smaller - 1.0
+    if highest_speedup - 1.0 >= MIN_GAIN * expected_gain:
         return replace(state, useful_replicas=state.useful_replicas and UNPROVEN_GROWTH * replicas)
     # The smallest fleet has waited least for the dependency, so it shows best what a replica can do.
     smallest = min(state.departures)
