@@ -2,7 +2,7 @@
 
 The ranking-* workloads instead measure clients that read the controller's ranking, without a gateway.
 The workload backlog measures adaptive concurrency limits beside fixed ones.
-The combine-* workloads measure `serve --combine` beside nginx and HAProxy.
+The combine-* workloads measure `serve --combine` beside nginx and HAProxy; combine-gpu-stand-in has no real model.
 Servers and models are installed on first use. Ctrl-C prints the summary of the finished runs.
 """
 
@@ -14,8 +14,10 @@ from collections.abc import Collection, Sequence
 from contextlib import closing
 from dataclasses import asdict
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from redis import RedisError
@@ -24,7 +26,8 @@ from bench.real_models.backlog.runs import choose_best_limit, measure_contenders
 from bench.real_models.backlog.scene import BACKLOG, BACKLOG_DESCRIPTION, CONTENDERS, RUN_SECONDS, SERVERS, SLOTS
 from bench.real_models.backlog.summary import describe_fixed_run, describe_limits, summarize_backlogs
 from bench.real_models.backlog.worker import BacklogRun
-from bench.real_models.combining.runs import COMBINING_ROUTERS, PHASE_SECONDS, CombiningRun, Phases, measure_workload
+from bench.real_models.combining.routers import COMBINING_ROUTERS, RELEASE, start_release
+from bench.real_models.combining.runs import PHASE_SECONDS, CombiningRun, Phases, measure_workload
 from bench.real_models.combining.summary import describe_combining_run, summarize_combining
 from bench.real_models.combining.workloads import COMBINING_WORKLOADS
 from bench.real_models.fleets import ServerOptions
@@ -39,6 +42,7 @@ from bench.real_models.summary import describe_run, summarize
 from bench.real_models.workloads import WORKLOADS
 from lab.process import LabError
 from lab.real_servers.install import SMOLLM_LAYERS, install_model_tools
+from lab.revisions import extract_revision
 from lab.simulations.report import Report
 from trimtab.errors import QueueError
 
@@ -119,10 +123,15 @@ def measure_combining(
 ) -> None:
     """Measure one workload after another, and append each run to `runs` and the output file as it ends."""
     phases = Phases(arguments.combine_seconds, finds_slo_rate=not arguments.throughput_only)
-    install_routers(COMBINING_ROUTERS.keys() & arguments.routers)
-    with arguments.output.open("a") as file:
+    routers = {name: start for name, start in COMBINING_ROUTERS.items() if name in arguments.routers}
+    install_routers(routers)
+    with arguments.output.open("a") as file, TemporaryDirectory(prefix="trimtab-release-") as folder:
+        if arguments.release:
+            source = extract_revision(arguments.release, Path(folder, "source"))
+            routers[RELEASE] = partial(start_release, source)
         for workload in workloads:
-            with closing(measure_workload(workload, arguments.routers, seeds, phases)) as workload_runs:
+            print(f"\n{workload}: {COMBINING_WORKLOADS[workload].server.description}", flush=True)
+            with closing(measure_workload(workload, routers, seeds, phases)) as workload_runs:
                 for run in workload_runs:
                     runs.append(run)
                     print(json.dumps(asdict(run)), file=file, flush=True)
@@ -187,9 +196,23 @@ def build_parser() -> argparse.ArgumentParser:
         "--throughput-only", action="store_true", help="for combine-*, do not search for the rate within the SLO"
     )
     parser.add_argument(
+        "--release",
+        metavar="REVISION",
+        help=f"for combine-*, add the router {RELEASE}: this Git revision's `serve --slots=1 --combine`",
+    )
+    parser.add_argument(
         "--output", type=Path, default=os.devnull, metavar="FILE", help="append each run as a JSON line"
     )
     return parser
+
+
+def check_arguments(parser: argparse.ArgumentParser, arguments: argparse.Namespace, *, plays_combining: bool) -> None:
+    if arguments.backlog_seconds < 1:
+        parser.error("--backlog-seconds must be at least 1")
+    if arguments.combine_seconds <= 0:
+        parser.error("--combine-seconds must be positive")
+    if arguments.release and not plays_combining:
+        parser.error("--release needs a combine-* workload and one of its routers")
 
 
 def main(argv: list[str]) -> int:
@@ -199,14 +222,11 @@ def main(argv: list[str]) -> int:
     seeds = range(*arguments.seeds) if arguments.seeds else DEFAULT_SEEDS
     backlog_seeds = seeds if arguments.seeds else seeds[:1]
     plays_backlog = BACKLOG in workloads and bool(backlog_seeds)
-    if arguments.backlog_seconds < 1:
-        parser.error("--backlog-seconds must be at least 1")
-    if arguments.combine_seconds <= 0:
-        parser.error("--combine-seconds must be positive")
     plan = plan_runs([name for name in workloads if name in WORKLOADS], arguments.routers, seeds)
     ranking_plan = [(name, seed) for seed in seeds for name in workloads if name in SCENES]
     combining = [name for name in workloads if name in COMBINING_WORKLOADS]
     plays_combining = bool(combining and seeds and COMBINING_ROUTERS.keys() & arguments.routers)
+    check_arguments(parser, arguments, plays_combining=plays_combining)
     if not (plan or ranking_plan or plays_backlog or plays_combining):
         parser.error("these seeds, workloads and routers leave nothing to run")
     report = Report("real-models")

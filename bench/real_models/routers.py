@@ -2,12 +2,13 @@
 
 import shutil
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 
 from bench.capacity.routers import SMG, TRIMTAB, Site, install_peer, start_smgs
 from lab.ports import free_port
 from lab.process import Process, tcp_ready
 from lab.real_servers.install import run_installer
+from lab.serve import TRIMTAB as TRIMTAB_COMMAND
 from lab.serve import Serve
 
 __all__ = ["CONTROLS", "NGINX", "ROUTERS", "SMG", "TRIMTAB", "install_routers", "start_nginx", "start_trimtab"]
@@ -64,8 +65,8 @@ def install_routers(names: Collection[str]) -> None:
         install_peer(SMG)
 
 
-def start_trimtab(site: Site, *flags: str) -> str:
-    gateway = site.stack.enter_context(Serve(site.folder / "serve.log", *site.servers, *flags))
+def start_trimtab(site: Site, *flags: str, trimtab: Sequence[str] = TRIMTAB_COMMAND) -> str:
+    gateway = site.stack.enter_context(Serve(site.folder / "serve.log", *site.servers, *flags, trimtab=trimtab))
     time.sleep(DISCOVERY_SECONDS)
     return gateway.url
 

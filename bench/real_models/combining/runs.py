@@ -1,9 +1,9 @@
 """Measure a workload's seeds, each through newly started routers in a random order."""
 
 import time
-from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import cycle
 from pathlib import Path
@@ -14,15 +14,13 @@ import uvloop
 
 from bench.capacity.routers import Site
 from bench.real_models.combining.load import Load, find_slo_rate
+from bench.real_models.combining.routers import COMBINE, Router, Starter, start_router
 from bench.real_models.combining.servers import start_servers
 from bench.real_models.combining.workloads import COMBINING_WORKLOADS
 from bench.real_models.cpu import read_cpu_seconds
-from bench.real_models.routers import NGINX, start_nginx, start_trimtab
 from lab.clients.http1 import Client
 from lab.process import LabError, Process
-from lab.simulations.gateway.replay import run_haproxy
 
-CLIENTS = 64
 WARM_UP_CLIENTS = 4
 WARM_UP_SECONDS = 0.3
 PHASE_SECONDS = 5.0
@@ -31,27 +29,7 @@ FIRST_TRIAL_SHARE = 0.9
 CHECKED_INPUTS = range(0, 96, 3)
 """The inputs whose answers are compared. They are among the first, which even the slowest run sends."""
 MAX_DISTANCE = 1e-4
-"""Rounding moves a unit vector by about 1e-6 in a batch, and another input's is about 1 away."""
-
-HAPROXY = "haproxy"
-HAPROXY_TWO = "haproxy-2"
-SLOTS = "trimtab-slots"
-COMBINE = "trimtab-combine"
-RIVALS = (NGINX, HAPROXY, HAPROXY_TWO)
-
-
-def _start_haproxy(site: Site, maxconn: int) -> str:
-    addresses = [url.removeprefix("http://") for url in site.servers]
-    return site.stack.enter_context(run_haproxy(addresses, site.folder, maxconn))
-
-
-COMBINING_ROUTERS: dict[str, Callable[[Site], str]] = {
-    NGINX: partial(start_nginx, keeps_connections=True),
-    HAPROXY: partial(_start_haproxy, maxconn=1),
-    HAPROXY_TWO: partial(_start_haproxy, maxconn=2),
-    SLOTS: lambda site: start_trimtab(site, "--slots=1"),
-    COMBINE: lambda site: start_trimtab(site, "--slots=1", "--combine"),
-}
+"""Rounding moves a unit vector by about 1e-6 in a combined call, and another input's is about 1 away."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +42,12 @@ class Phases:
 
 @dataclass(frozen=True, kw_only=True)
 class CombiningRun:
-    """One router's figures for one seed. The CPU times are per request of the closed loop."""
+    """One router's figures for one seed. The CPU times are per request of the closed loop.
+
+    Attributes:
+        router_cpu_ms: of all its processes. For Trimtab, it is the sum of the picker's and Envoy's.
+        checks: the gateway's own checks of combined calls during the whole run, by their result.
+    """
 
     workload: str
     router: str
@@ -73,9 +56,13 @@ class CombiningRun:
     slo_rps: float | None
     server_cpu_ms: float
     client_cpu_ms: float
+    router_cpu_ms: float
+    picker_cpu_ms: float | None
+    envoy_cpu_ms: float | None
     checked_answers: int
     wrong_answers: int
     failures: list[str]
+    checks: dict[str, int] | None = None
 
 
 class _Seed:
@@ -98,29 +85,37 @@ class _Seed:
                     raise LabError(f"{self._name}: a direct request failed: {load.failures[0]}")
                 self._expected.update(load.answers)
 
-    async def measure(self, router: str, url: str, phases: Phases) -> CombiningRun:
+    async def measure(self, router: Router, phases: Phases) -> CombiningRun:
         with closing(Client(self._workload.path)) as client:
-            load = Load(client, url, self._bodies, CHECKED_INPUTS)
+            load = Load(client, router.url, self._bodies, CHECKED_INPUTS)
             await load.run_closed_loop(WARM_UP_CLIENTS, WARM_UP_SECONDS)
             server_cpu_before = self._read_server_cpu_seconds()
+            router_cpu_before = router.read_cpu_seconds()
             client_cpu_before = time.process_time()
             started_at = time.monotonic()
-            served = await load.run_closed_loop(CLIENTS, phases.seconds)
+            served = await load.run_closed_loop(self._workload.clients, phases.seconds)
             throughput_rps = served / (time.monotonic() - started_at)
             client_cpu_seconds = time.process_time() - client_cpu_before
+            router_cpu_after = router.read_cpu_seconds()
             server_cpu_seconds = self._read_server_cpu_seconds() - server_cpu_before
             if not served:
-                raise LabError(f"{self._name}: every request through {router} failed: {load.failures[0]}")
+                raise LabError(f"{self._name}: every request through {router.name} failed: {load.failures[0]}")
             slo_rps = await self._find_slo_rate(load, throughput_rps, phases) if phases.finds_slo_rate else None
         distances = [self._workload.measure_distance(body, self._expected[index]) for index, body in load.answers]
+        cpu_ms = {pid: 1000 * (router_cpu_after[pid] - router_cpu_before[pid]) / served for pid in router.pids}
+        router_cpu_ms = sum(cpu_ms.values())
+        envoy_cpu_ms = sum(cpu_ms[pid] for pid in router.envoy_pids)
         return CombiningRun(
             workload=self._name,
-            router=router,
+            router=router.name,
             seed=self._seed,
             throughput_rps=throughput_rps,
             slo_rps=slo_rps,
             server_cpu_ms=1000 * server_cpu_seconds / served,
             client_cpu_ms=1000 * client_cpu_seconds / served,
+            router_cpu_ms=router_cpu_ms,
+            picker_cpu_ms=router_cpu_ms - envoy_cpu_ms if router.envoy_pids else None,
+            envoy_cpu_ms=envoy_cpu_ms if router.envoy_pids else None,
             checked_answers=len(distances),
             wrong_answers=len(distances) - sum(distance <= MAX_DISTANCE for distance in distances),  # NaN is wrong
             failures=load.failures,
@@ -137,21 +132,24 @@ class _Seed:
 
 
 def order_routers(routers: Collection[str], workload: str, seed: int) -> Sequence[str]:
-    order = [router for router in COMBINING_ROUTERS if router in routers]
+    order = list(routers)
     Random(f"{workload} {seed}").shuffle(order)
     return order
 
 
 def measure_workload(
-    name: str, routers: Collection[str], seeds: Iterable[int], phases: Phases
+    name: str, routers: Mapping[str, Starter], seeds: Iterable[int], phases: Phases
 ) -> Generator[CombiningRun]:
     """Start the workload's servers once, and yield each run as it ends."""
     with start_servers(COMBINING_WORKLOADS[name].server) as servers:
         for number in seeds:
             seed = _Seed(name, number, servers)
             uvloop.run(seed.ask_servers())
-            for router in order_routers(routers, name, number):
+            for router_name in order_routers(routers, name, number):
                 with TemporaryDirectory(prefix="trimtab-router-") as folder, ExitStack() as stack:
-                    url = COMBINING_ROUTERS[router](Site(list(servers), Path(folder), stack))
-                    run = uvloop.run(seed.measure(router, url, phases))
+                    site = Site(list(servers), Path(folder), stack)
+                    router = start_router(router_name, routers[router_name], site)
+                    run = uvloop.run(seed.measure(router, phases))
+                    if router_name == COMBINE:
+                        run = replace(run, checks=router.read_checks())
                 yield run

@@ -1,12 +1,14 @@
-"""Two real servers that accept lists, and never batch across requests."""
+"""Two servers that accept lists, and never batch across requests."""
 
 import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from bench.real_models.combining import stand_in
 from bench.real_models.fleets import start_minilm
 from lab.ports import free_port
 from lab.process import READY_WITHIN_SECONDS, LabError, Process, http_ready
@@ -19,6 +21,7 @@ FOREST_COLUMNS = 30
 class Server(NamedTuple):
     """How to install a model, and how to start a server from a folder for its files and the model's path."""
 
+    description: str
     install: Callable[[], Path]
     start: Callable[[Path, Path], tuple[str, Process]]
 
@@ -47,8 +50,20 @@ def _start_mlflow(folder: Path, model: Path) -> tuple[str, Process]:
     return f"http://127.0.0.1:{port}", process
 
 
-MINILM = Server(_install_minilm, _start_minilm)
-FOREST = Server(lambda: install.install_forest(FOREST_COLUMNS), _start_mlflow)
+def _start_stand_in(folder: Path, script: Path) -> tuple[str, Process]:
+    port = free_port()
+    command = [sys.executable, "-P", str(script), str(port)]
+    return f"http://127.0.0.1:{port}", Process.start("the stand-in", command, log=folder / f"{port}.log")
+
+
+MINILM = Server("FastAPI, MiniLM", _install_minilm, _start_minilm)
+FOREST = Server("MLflow, a random forest", lambda: install.install_forest(FOREST_COLUMNS), _start_mlflow)
+SLEEPING_SERVER = Server(
+    f"a stand-in without a GPU or a model, which sleeps {stand_in.CALL_MS:g} ms for a call,"
+    f" {stand_in.INPUT_MS:g} ms for an input and {stand_in.PADDED_KILOBYTE_MS:g} ms for a padded kilobyte",
+    lambda: Path(stand_in.__file__),
+    _start_stand_in,
+)
 
 
 @contextmanager

@@ -4,14 +4,14 @@ import json
 from array import array
 from base64 import b64decode
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from math import dist, inf
 from pydoc_data.topics import topics
 from random import Random
 from typing import Any
 
-from bench.real_models.combining.servers import FOREST, FOREST_COLUMNS, MINILM, Server
+from bench.real_models.combining.servers import FOREST, FOREST_COLUMNS, MINILM, SLEEPING_SERVER, Server
 
 QUERY_WORDS = (4, 14)
 PASSAGE_WORDS = (60, 200)
@@ -29,6 +29,7 @@ class Workload:
     draw_block: Callable[[Random], list[dict[str, Any]]]
     read_output: Callable[[Any], Sequence[float]]
     slo_seconds: float
+    clients: int = 64
 
     def draw_bodies(self, seed: int) -> list[bytes]:
         random = Random(seed)
@@ -82,9 +83,11 @@ QUERIES = "combine-queries"
 MIXED = "combine-mixed"
 PASSAGES = "combine-passages"
 ROWS = "combine-mlflow"
+GPU_STAND_IN = "combine-gpu-stand-in"
 COMBINING_WORKLOADS = {
     QUERIES: _embed(passages=0, slo_seconds=0.2),
     MIXED: _embed(passages=1, slo_seconds=0.6),
     PASSAGES: _embed(passages=BLOCK_REQUESTS, slo_seconds=0.6),
     ROWS: Workload(FOREST, "/invocations", _draw_rows, _read_prediction, slo_seconds=0.2),
+    GPU_STAND_IN: replace(_embed(passages=BLOCK_REQUESTS, slo_seconds=0.6), server=SLEEPING_SERVER, clients=256),
 }
