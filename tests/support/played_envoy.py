@@ -81,7 +81,7 @@ class Exchange:
         upload_id = fields.pop("upload-id", "")
         head = {**header_list(fields), "end_of_stream": is_complete}
         message = ProcessingRequest(request_headers=head, protocol_config={})
-        if envoy.pools.shared.sees_whole_requests:
+        if envoy.pools.shared.call_sender:
             metadata = message.metadata_context.filter_metadata.add(key=UPLOAD_NAMESPACE).value.fields
             lines = "\n".join(f"{name}:{value}" for name, value in fields.items()).encode()
             for key, value in (("headers", lines), ("body", data)):

@@ -143,7 +143,7 @@ class Routing(Section):
         "--combine`.",
     )
     combineLimit: Annotated[int, Field(ge=2, le=MAX_COMBINE_LIMIT)] | None = Field(
-        None, description=f"With `combine`: the most inputs in one batch. Default: {DEFAULT_COMBINE_LIMIT}."
+        None, description=f"With `combine`: the most inputs in a combined call. Default: {DEFAULT_COMBINE_LIMIT}."
     )
 
 

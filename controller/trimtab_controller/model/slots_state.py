@@ -17,7 +17,7 @@ class TrafficCounts:
         busy_seconds: the time of requests on the servers.
         slot_seconds: the same, without any wait in a server for one of its slots.
         replica_seconds: the time for which replicas were serving.
-        served: the calls according to the servers' own metrics. A combined batch is one call.
+        served: the calls according to the servers' own metrics. A combined call counts once.
         completed_seconds: the whole time on a server of the requests that have succeeded.
         riders: see `TrafficTotals`, also for the two sums after it.
     """
@@ -44,7 +44,7 @@ class TrafficCounts:
         return max(self.finished - self.riders, 0)
 
     @property
-    def batch_size(self) -> float:
+    def call_size(self) -> float:
         """The mean number of requests in a call."""
         return self.finished / max(self.calls, 1) if self.riders else 1.0
 

@@ -11,7 +11,7 @@ How work from queues is counted:
 - A task arrives when submitted, and is `running` until it ends, also in its server's queue. With stated or reported
   slots, both sums of seconds leave out its time in that queue.
 
-Each member of a combined batch arrives, ends and is late by itself. The batch is `running`, and adds to the seconds,
+Each member of a combined call arrives, ends and is late by itself. The call is `running`, and adds to the seconds,
 as one request.
 """
 
@@ -37,7 +37,7 @@ class TrafficTotals:
         late: the completions with a waiting caller that took longer than `slo.latency`, including their wait.
         returned_jobs: the refused jobs, which arrive again, and are not in `refusals`.
         riders: the completions and failures that shared another request's call to a server.
-        shareable_seconds: the part of `busy_seconds` that larger batches would have saved.
+        shareable_seconds: the part of `busy_seconds` that larger combined calls would have saved.
         response_seconds: the whole time of `completions`, with their wait, at gateways that have combined requests.
     """
 

@@ -20,7 +20,7 @@ def with_gateway_signals(instances: Iterable[Instance], slo: Slo, stored: RedisV
 
 
 def with_riders(instances: Iterable[Instance], activity: Mapping[str, Activity]) -> tuple[Instance, ...]:
-    """Return the instances with rates and ratios in requests. A server counts a combined batch as one."""
+    """Return the instances with rates and ratios in requests. A server counts a combined call as one."""
     return tuple(
         _add_riders(each, rates.riders) if (rates := activity.get(each.endpoint or "")) and rates.riders else each
         for each in instances

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from copy import copy
 from functools import partial
 from itertools import compress, islice
-from math import inf
+from math import ceil, inf
 from operator import attrgetter
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.prompt import Prompt
-from trimtab.contract import DEFAULT_COMBINE_LIMIT, Admission
+from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.dispatch import SEARCHES_PER_ROUND, Dispatcher
@@ -29,7 +29,7 @@ from trimtab_gateway.admission.terms import Terms
 from trimtab_gateway.admission.wait_causes import record_causes
 from trimtab_gateway.admission.wait_plan import expected_server_seconds, plan_wait
 from trimtab_gateway.admission.waiter import Gate, HeldRequest, Need, Permit, Room, Waiter
-from trimtab_gateway.combining.batch import Share
+from trimtab_gateway.combining.response import Share
 from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.reporting.meter import TrafficMeter
@@ -84,6 +84,7 @@ class HoldQueue:
         self._uploads: dict[Promise[None], None] = {}
         self._awaiting_servers: dict[Waiter, None] = {}
         self._awaiting_permits: dict[Waiter, None] = {}
+        self._lent: dict[Waiter, Callable[[], None]] = {}
         self._in_round: Sequence[Waiter] = ()  # leaves out those that arrive while Redis decides
         self.cold_start = cold_start
         self.cold_start_seconds = seconds
@@ -119,6 +120,12 @@ class HoldQueue:
         """How many jobs this gateway should have open so that no server idles."""
         rules = self.terms.job_rules
         return self.jobs.slots(rules, self.terms.limit_under(rules)) * self.jobs.per_slot
+
+    @property
+    def fair_call_members(self) -> int:
+        """The most members of a combined call that leave as many for this gateway's other slots."""
+        slots = max(self.ledger.predictions, 1)
+        return ceil((slots + len(self._lent) + len(self._awaiting_permits)) / slots)
 
     def protects_requests(self, now: float) -> bool:
         """Return whether this gateway has recently had a request that is not of low priority."""
@@ -195,9 +202,8 @@ class HoldQueue:
             self._release(waiter)
             return
         waiter.need = need
-        if not waiter.traffic.has_caller and not waiter.request.failed_on:
-            input_limit = self.pool.settings.combine_limit or DEFAULT_COMBINE_LIMIT
-            self.jobs.per_slot = 1 if waiter.part is None else waiter.part.count_per_batch(input_limit)
+        if waiter.part is None and not (waiter.traffic.has_caller or waiter.request.failed_on):
+            self.jobs.per_slot = 1
         waiter.bypasses_limit = need is Need.LEARNED_SLOT and self.terms.limit is not None
         waiter.prompt = prompt
         now = self._clock.monotonic()
@@ -240,6 +246,8 @@ class HoldQueue:
         if not waiter.is_decided:
             self._drop(waiter, Refusal.ABANDONED)
         self.meter.record_end(waiter, waiter.arrived_at, now)
+        if self._lent and (on_left := self._lent.pop(waiter, None)):
+            on_left()
         if waiter.permit is None:
             if self.jobs.waiting:  # they wait for every request on a server, even one that needed no permit
                 self.on_change(False)
@@ -261,16 +269,18 @@ class HoldQueue:
         self._drop(waiter, reason)
         waiter.held.on_refused(reason, self._retry_after(waiter, reason))
 
-    def lend(self, riders: Sequence[Waiter]) -> None:
-        """Leave requests out of the rounds while they are in another request's batch. Each needs `take_back`."""
+    def lend(self, riders: Sequence[Waiter], on_left: Callable[[], None]) -> None:
+        """Leave requests out of the rounds while they are in a combined call. Each needs `take_back`."""
         now = self._clock.monotonic()
         for waiter in riders:
             del self._awaiting_permits[waiter]
+            self._lent[waiter] = on_left
             self.tally.record_end_of_wait(waiter)
             waiter.request.reasons.record_wait(None, now)
 
     def take_back(self, waiter: Waiter, share: Share | None) -> None:
         """Let a lent request go on with its share, or wait for a slot of its own, with its old rank and deadline."""
+        self._lent.pop(waiter, None)
         if waiter.is_decided:
             return
         if share is None:
@@ -279,11 +289,10 @@ class HoldQueue:
             return
         sent_at = share.assignment.ticket.started
         waiter.is_decided = True
-        waiter.share = share
         waiter.permit = Permit(sent_at, waiter.work)
         self._tenants_of(waiter).record_admission(waiter.tenant, waiter.work, self._clock.monotonic())
         self.tally.record_admission(waiter, sent_at)
-        waiter.held.on_admitted("")
+        waiter.held.on_admitted(share)
 
     def requeue(self, waiter: Waiter) -> Callable[[], None]:
         """Let an admitted request wait again, with its old rank and deadline. Return what frees its old slot."""

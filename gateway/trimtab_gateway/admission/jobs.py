@@ -32,7 +32,7 @@ class Jobs:
         are_tasks: whether the last one holds its slot until a task ends.
         has_foreground: whether they share the servers with interactive requests.
         running_elsewhere: the jobs that other gateways had on the serving servers in the last round.
-        per_slot: how many like the last one fit into a batch.
+        per_slot: how many like the last one fit into a combined call.
         were_seen: whether this gateway has ever had one for the service.
     """
 

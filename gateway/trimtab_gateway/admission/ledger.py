@@ -39,6 +39,7 @@ class Ledger:
         has_task_jobs: whether a job has ever taken a slot for a task.
         claims: the engine on which each prediction of the current round asks for a slot.
         slots: the stated ones of each engine in that round; infinity if there is no limit at present.
+        predictions: this gateway's requests that hold a slot of an engine.
     """
 
     def __init__(self, pool: Pool) -> None:
@@ -48,7 +49,7 @@ class Ledger:
         self._limits: dict[Waiter, PredictionLimits] = {}
         self.is_shared = False
         self.slots = inf
-        self.held = 0
+        self.held = self.predictions = 0
         self.held_by_server: dict[str, int] = {}
         self.own_slots: int | None = None
         self.protects_elsewhere = False
@@ -140,7 +141,7 @@ class Ledger:
         self.has_task_jobs |= is_task_job(self._pool, waiter.request)
 
     def record_route(self, waiter: Waiter, endpoint: str) -> None:
-        """Note the server to which a request has been sent. One whose batch has failed is sent twice."""
+        """Note the server to which a request has been sent. One whose combined call has failed is sent twice."""
         self._forget_route(waiter)
         waiter.endpoint = endpoint
         if waiter.has_slot and not waiter.bypasses_limit:
@@ -163,6 +164,7 @@ class Ledger:
         self.held += change * waiter.holds_limit_slot
         if waiter.permit is not None and waiter.permit.engine is not None:
             waiter.permit.engine.state.capacity.claims.granted += change
+            self.predictions += change
 
     def encode_verdicts(self) -> str:
         """Serialize what refusals have shown about each engine; empty if they have shown nothing."""

@@ -1,6 +1,6 @@
 """The stages of admission, as a request's handler sees them: the wait for a cold start, and the wait for a permit."""
 
-import asyncio
+from collections.abc import Callable
 from functools import partial
 from typing import NoReturn, Protocol, Self
 
@@ -9,6 +9,7 @@ from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.messages import describe_refusal
 from trimtab_gateway.admission.waiter import Need, Waiter
+from trimtab_gateway.combining.response import Share
 from trimtab_gateway.grpc.call import OutOfMemory
 from trimtab_gateway.request.answer import NO_ROOM_FOR_BODY, Answer, Answered, WaitExpired, error, still_starting
 from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
@@ -42,7 +43,7 @@ class Passage:
     Attributes:
         has_succeeded: whether the server has answered with a 2xx status.
         busy_seconds: how long the permit outlasts the block, because the server goes on without its client.
-        batch: the one that uses the request's slot, until it ends.
+        on_end: called once with `has_succeeded`, before the next request can take the slot.
     """
 
     waiter: Waiter
@@ -51,27 +52,30 @@ class Passage:
         self._queue = queue
         self._request = request
         self._body = body
-        self._decision: Promise[str | Answer] = Promise()  # ends the current wait
+        self._decision: Promise[str | Share | Answer] = Promise()  # ends the current wait
         self.has_succeeded = self.has_left = False
         self.busy_seconds = 0.0
-        self.batch: asyncio.Task[None] | None = None
+        self.on_end: Callable[[bool], None] | None = None
 
     def __enter__(self) -> Self:
         self.waiter = self._queue.arrive(self, self._request)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self.batch is not None:  # the client has left, and the batch goes on for the others
-            leave = partial(self._queue.leave, self.waiter, succeeded=False)
-            self.batch.add_done_callback(lambda _: release_later(self.busy_seconds, leave))
-        elif not self.has_left:
-            release_later(self.busy_seconds, partial(self._queue.leave, self.waiter, succeeded=self.has_succeeded))
+        if not self.has_left:
+            release_later(self.busy_seconds, self.detach())
         del self.waiter  # it refers back to this object, which would otherwise wait for the garbage collector
 
     def leave_early(self) -> None:
         """Give up the permit before the block ends."""
+        self.detach()()
+
+    def detach(self) -> Callable[[], None]:
+        """End the request's use of its permit, and return what gives the permit up."""
         self.has_left = True
-        self._queue.leave(self.waiter, succeeded=self.has_succeeded)
+        if self.on_end is not None:
+            self.on_end(self.has_succeeded)
+        return partial(self._queue.leave, self.waiter, succeeded=self.has_succeeded)
 
     @property
     def is_exempt(self) -> bool:
@@ -101,8 +105,12 @@ class Passage:
         await self._take_decision()
         self._decision = Promise()
 
-    async def admit(self, prompt: Prompt | None, *, sees_first_token: bool) -> str:
-        """Return the name of the request's engine once it may go, or "" if any will do. Raise `Answered` if refused."""
+    async def admit(self, prompt: Prompt | None, *, sees_first_token: bool) -> str | Share:
+        """Return the request's engine once it may go, "" if any will do, or its share of a combined call.
+
+        Raises:
+            Answered: it is refused.
+        """
         queue = self._queue
         need = queue.need_of(self.waiter, sees_first_token=sees_first_token)
         if need is Need.NOTHING or self._can_hold_body():
@@ -111,14 +119,13 @@ class Passage:
             queue.refuse(self.waiter, Refusal.QUEUE_FULL)
         return await self._wait_for_permit()
 
-    async def readmit(self) -> str:
-        """Wait for another slot, because the server of the request's batch is gone. Otherwise like `admit`."""
+    async def readmit(self, busy_seconds: float) -> str | Share:
+        """Wait for another slot, because the request's server is gone. The old one stays taken for this long."""
         self._decision = Promise()
-        release_later(self.busy_seconds, self._queue.requeue(self.waiter))
-        self.busy_seconds = 0.0
+        release_later(busy_seconds, self._queue.requeue(self.waiter))
         return await self._wait_for_permit()
 
-    async def _wait_for_permit(self) -> str:
+    async def _wait_for_permit(self) -> str | Share:
         queue = self._queue
         try:
             await self._decision
@@ -142,8 +149,8 @@ class Passage:
         is_likely_to_wait = self._queue.is_backed_up or self.waiter.traffic.yields
         return not (is_likely_to_wait and self._body.takes_scarce_memory)
 
-    async def _take_decision(self) -> str:
-        """Return the engine's name, or raise the refusal."""
+    async def _take_decision(self) -> str | Share:
+        """Return the engine's name or the share, or raise the refusal."""
         decision = await self._decision
         if isinstance(decision, Answer):
             raise Answered(decision)
@@ -155,9 +162,9 @@ class Passage:
         """Continue, now that the service has a server."""
         self._decision.set_result("")
 
-    def on_admitted(self, endpoint: str) -> None:
-        """Continue, to this engine or to any."""
-        self._decision.set_result(endpoint)
+    def on_admitted(self, result: str | Share) -> None:
+        """Continue, to this engine or to any, or with a share."""
+        self._decision.set_result(result)
 
     def on_refused(self, reason: Refusal, retry_after_seconds: int) -> None:
         """End the request with 503 during a cold start, and with 429 under overload."""

@@ -10,8 +10,8 @@ from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
 from trimtab_gateway.admission.tenants import WORK_PER_REQUEST_BYTES, Tenant
-from trimtab_gateway.combining.batch import Share
 from trimtab_gateway.combining.part import Part
+from trimtab_gateway.combining.response import Share
 from trimtab_gateway.engines.decoding import SMALL_BATCH
 from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.request.headers import Request
@@ -54,8 +54,8 @@ class HeldRequest(Protocol):
     def on_cold_start_over(self) -> None:
         """Continue, now that the service has a server."""
 
-    def on_admitted(self, endpoint: str) -> None:
-        """Route the request to this endpoint, or to any if it is empty."""
+    def on_admitted(self, result: str | Share) -> None:
+        """Route the request to this engine, or to any if it is empty, or answer it with its share of a call."""
 
     def on_refused(self, reason: Refusal, retry_after_seconds: int) -> None:
         """Answer the request with an error."""
@@ -176,7 +176,7 @@ class Waiter:
         has_slo: whether the user has stated an SLO that applies to it.
         is_prediction: whether it is inference other than an LLM's generation.
         is_decided: whether it has been admitted or refused, or has left.
-        is_requeued: whether it was admitted before, and the server of its batch is gone.
+        is_requeued: whether it was admitted before, and the server of its combined call is gone.
         had_cold_start: whether it has waited for a cold start, and so keeps that longer deadline.
         slack_seconds: how long it can wait and still meet the SLO.
         slot_rank: a time that orders the claims for slots at all gateways.
@@ -185,8 +185,7 @@ class Waiter:
         searches_at: when it may search again.
         engine: the one to which it was admitted, if admission chose it.
         endpoint: the server that it has been sent to; empty before that.
-        part: its inputs, while it may join a batch.
-        share: its response, once a batch has brought it.
+        part: its inputs, while it may join a combined call.
     """
 
     held: HeldRequest
@@ -217,7 +216,6 @@ class Waiter:
     permit: Permit | None = None
     remote_prefill: RemotePrefill | None = None
     part: Part | None = None
-    share: Share | None = None
 
     @property
     def holds_limit_slot(self) -> bool:

@@ -1,1 +1,1 @@
-"""Which waiting requests go to a server as one batch, and how its response is divided. This package is pure."""
+"""Which waiting requests go to a server in one combined call, and how its response is divided. This package is pure."""

@@ -426,7 +426,7 @@ COMPARE_OPTIONS = {
         Option("--duration DURATION", "about how long to send load; default: 5m", type=parse_duration, default=300.0),
         Option(
             "--concurrency N",
-            "the requests in flight; default: 2 for each server, 4 for chats with vLLM or SGLang, or a full batch "
+            "the requests in flight; default: 2 for each server, 4 for chats with vLLM or SGLang, or a full call "
             "for each slot with --combine",
             type=parse_slots,
         ),

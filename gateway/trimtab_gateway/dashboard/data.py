@@ -141,6 +141,7 @@ class DashboardData:
                 "swaps": {"load_seconds": pool.load_time.seconds} if pool.swaps_models else None,
                 "slo": _describe_slo(service.hold_queue.terms.stated_rules),
                 "problems": service.describe()[1],
+                "combining_obstacles": service.combiner.list_obstacles(),
                 "queue": _describe_queue(service.hold_queue, counted),
                 "sent": counted.client_requests,
                 "failures": subtract_counts(counted.failures, counted.job_failures),

@@ -130,11 +130,11 @@ def measure_traffic(counted: Sample, seconds: float) -> TrafficSummary:
         return TrafficSummary()
     reported = counted.reported_work()
     work = EngineWork(*map(sum, zip(*reported, strict=True)))
-    batches = sum(metrics.batches for metrics in counted.servers.values())
+    calls = sum(metrics.combined_calls for metrics in counted.servers.values())
     return TrafficSummary(
         requests_per_second=counted.client_requests / seconds,
         job_attempts_per_second=counted.job_attempts / seconds,
-        batch_size=sum(metrics.combined for metrics in counted.servers.values()) / batches if batches else None,
+        batch_size=sum(metrics.combined for metrics in counted.servers.values()) / calls if calls else None,
         refused_per_second=sum(counted.refused.values()) / seconds,
         output_tokens_per_second=work.output_tokens / seconds if reported else None,
         ttft_seconds=counted.ttft_seconds.quantile(QUANTILE),

@@ -237,8 +237,8 @@ class Proxy:
         if facts.assignment is not None:
             fields["server"] = facts.assignment.engine.name
             fields["chosen_by"] = facts.assignment.chosen_by or ""
-        if facts.batch_size:
-            fields["batch_size"] = facts.batch_size
+        if facts.combined_inputs:
+            fields["batch_size"] = facts.combined_inputs
         if facts.prefill_server is not None:
             fields["prefill_server"] = facts.prefill_server
         if facts.policy != UNKNOWN_SERVICE:

@@ -1,5 +1,5 @@
--- Shows the picker all headers and the body of a small POST that may have inputs, so that it can send a batch itself.
--- luacheck: read globals INPUT_FIELDS
+-- Shows the picker all headers and the body of a small POST that may have inputs, so that it can combine it.
+-- luacheck: read globals INPUT_FIELDS HAS_TRUSTED_PROXIES
 
 local MAX_BODY_BYTES = 8192 -- as INLINE_BODY_BYTES in uploads.lua, which has already waited for the body
 
@@ -9,7 +9,7 @@ local function has_inputs(text)
   end
 end
 
--- The key check has removed the client's key, but a batch must not mix two keys of one tenant.
+-- The key check has removed the client's key, but a call must not mix two keys of one tenant.
 local function describe_key(key)
   local digest = 0
   for position = 1, #key do digest = (digest * 1000003 + key:byte(position)) % 4294967291 end
@@ -27,10 +27,15 @@ function envoy_on_request(request)
   if not has_inputs(text) then return end
   local key = request:streamInfo():filterState():get('trimtab.key')
   local lines = { key and describe_key(key) }
-  for name, value in pairs(request:headers()) do lines[#lines + 1] = name .. ':' .. value end
   local metadata = request:streamInfo():dynamicMetadata()
+  local upload = metadata:get('trimtab.upload') or {}
+  local client = HAS_TRUSTED_PROXIES and upload.client -- the router would send only this address, and no forged one
+  if client then lines[#lines + 1] = 'x-forwarded-for:' .. client end
+  for name, value in pairs(request:headers()) do
+    if not (client and name == 'x-forwarded-for') then lines[#lines + 1] = name .. ':' .. value end
+  end
   metadata:set('trimtab.upload', 'headers', request:base64Escape(table.concat(lines, '\n'))) -- it must be UTF-8
-  if not metadata:get('trimtab.upload').body then
+  if not upload.body then
     metadata:set('trimtab.upload', 'combinable_body', request:base64Escape(text))
   end
 end

@@ -1,8 +1,13 @@
-"""Has Envoy show the picker whole requests, but only while a service combines them, since they may hold a key."""
+"""Has Envoy show the picker whole requests, and take its combined calls to the servers.
+
+Requests are shown only while a service combines them, since they may hold a key.
+"""
 
 import json
 from typing import Any
 
+from trimtab_gateway.envoy.call_socket import CallSocket
+from trimtab_gateway.envoy_config.call_listener import add_call_listener
 from trimtab_gateway.envoy_config.config import EXT_PROC, LUA, EnvoyConfig, extension, lua_filter
 from trimtab_gateway.envoy_config.feature import Feature
 from trimtab_gateway.services.service import Shared
@@ -20,7 +25,11 @@ class CombinableRequests(Feature):
     def edit(self, config: EnvoyConfig) -> None:
         """Add the filter."""
         config.add_http_filter(self._write(config, is_on=self._is_on), before=EXT_PROC)
-        self._shared.sees_whole_requests = True
+
+    def finish(self, config: EnvoyConfig) -> None:
+        """Add the listener, and tell the filter about the trusted proxies, which a later feature has added."""
+        self._write(config, is_on=self._is_on)
+        self._shared.call_sender = CallSocket(add_call_listener(config)).send
 
     def refresh(self, config: EnvoyConfig) -> None:
         """Follow the policies."""
@@ -35,4 +44,6 @@ class CombinableRequests(Feature):
             return config.write_filter(extension(COMBINE_FILTER, LUA))
         fields = {json.dumps(rule.input_keys[0]) for profile in self._shared.profiles for rule in profile.combine_rules}
         prelude = f"local INPUT_FIELDS = {{{', '.join(map(json.dumps, sorted(fields)))}}}\n"
+        has_trusted_proxies = "original_ip_detection_extensions" in config.connection_managers[0]
+        prelude += f"local HAS_TRUSTED_PROXIES = {json.dumps(has_trusted_proxies)}\n"
         return config.write_filter(lua_filter(COMBINE_FILTER, prelude))

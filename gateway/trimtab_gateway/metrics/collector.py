@@ -17,6 +17,7 @@ from prometheus_client.core import (
 )
 
 from trimtab_gateway.capacity.record import SlotUsage
+from trimtab_gateway.combining.comparison import Verdict
 from trimtab_gateway.dashboard.data import DashboardData
 from trimtab_gateway.dashboard.fleet import describe_fleet
 from trimtab_gateway.dashboard.http import HttpServer
@@ -143,22 +144,26 @@ def _server_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:
     text = "The part of the server's KV cache that requests hold."
     yield _load_gauge("kv_cache_usage_ratio", text, servers, lambda load: load.kv_usage)
     yield from _slot_metrics(servers)
-    yield from _batch_metrics(servers)
+    yield from _combining_metrics(servers)
 
 
-def _batch_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:
-    """Yield the batches of the servers that have had any."""
+def _combining_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:
+    """Yield the combined calls of the servers that have had any."""
     labels = ["policy", "server"]
-    text = "The requests in each successful batch of --combine."
+    text = "The requests in each successful combined call."
     sizes = SummaryMetricFamily(f"{PREFIX}server_batch_requests", text, labels=labels)
-    text = "Batches whose requests had to go alone."
+    text = "Combined calls whose requests had to go alone."
     failed = CounterMetricFamily(f"{PREFIX}server_failed_batches_total", text, labels=labels)
+    text = "Members of combined calls that were also sent alone: equal, changed, reordered or refused."
+    checks = CounterMetricFamily(f"{PREFIX}server_combine_checks_total", text, labels=[*labels, "result"])
     for server in servers:
         totals = server.totals
-        if totals.batches or totals.failed_batches:
-            sizes.add_metric(server.labels, totals.batches, totals.combined)
-            failed.add_metric(server.labels, totals.failed_batches)
-    yield from (sizes, failed)
+        if totals.combined_calls or totals.failed_combined_calls:
+            sizes.add_metric(server.labels, totals.combined_calls, totals.combined)
+            failed.add_metric(server.labels, totals.failed_combined_calls)
+            for verdict in Verdict:
+                checks.add_metric([*server.labels, verdict], totals.checks[verdict])
+    yield from (sizes, failed, checks)
 
 
 def _slot_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:

@@ -63,9 +63,11 @@ class Response(NamedTuple):
 class Connection:
     """A keep-alive connection to one server, which is opened on demand. Calls must not overlap."""
 
-    def __init__(self, upstream: Upstream, timeout_seconds: float, max_bytes: int = MAX_BODY_BYTES) -> None:
+    def __init__(
+        self, upstream: Upstream, timeout_seconds: float = TIMEOUT_SECONDS, max_bytes: int = MAX_BODY_BYTES
+    ) -> None:
         self._upstream = upstream
-        self._timeout_seconds = timeout_seconds
+        self.timeout_seconds = timeout_seconds
         self._max_bytes = max_bytes
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self.has_connected = False
@@ -95,11 +97,12 @@ class Connection:
     def _allowed_seconds(self) -> float:
         """Return the time for the next call. With a TLS handshake, it has at least as long as Envoy waits for one."""
         needs_handshake = bool(self._upstream.server_name) and self._streams is None
-        return max(self._timeout_seconds, TLS_CONNECT_SECONDS) if needs_handshake else self._timeout_seconds
+        return max(self.timeout_seconds, TLS_CONNECT_SECONDS) if needs_handshake else self.timeout_seconds
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Return the open connection, or a new one."""
-        if self._streams is None or self._streams[1].is_closing():
+        if self._streams is None or self._streams[1].is_closing() or self._streams[0].at_eof():
+            self.close()
             self._streams = await _open_first(self._upstream)
             self.has_connected = True
         return self._streams
@@ -201,6 +204,8 @@ async def _deadline(seconds: float) -> AsyncIterator[None]:
 
 async def _open_first(upstream: Upstream) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to the first of a server's addresses that works. If none does, raise the first one's error."""
+    if upstream.address.startswith("/"):
+        return await asyncio.open_unix_connection(upstream.address)
     context = tls_context(upstream.credentials.trusted_cas) if upstream.server_name else None
     server_name = upstream.server_name or None
     addresses = upstream.real_addresses or (upstream.address,)

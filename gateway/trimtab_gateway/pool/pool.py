@@ -5,6 +5,7 @@ This module does no I/O.
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from math import inf
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import SharedState
@@ -151,6 +152,12 @@ class Pool:
         return self._routes
 
     # Loaded models
+
+    @property
+    def target_seconds(self) -> float:
+        """The stated latency target of a whole response; infinity if there is none."""
+        settings = self.settings
+        return (settings.admission.response_seconds if settings.admission else settings.response_seconds) or inf
 
     @property
     def swaps_models(self) -> bool:

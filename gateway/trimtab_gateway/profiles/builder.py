@@ -136,12 +136,13 @@ def _build_combine_rule(fields: Document) -> CombineRule:
     return CombineRule(
         patterns=tuple(map(RoutePattern, fields["match"])),
         input_keys=tuple(fields["input"].split(".")),
-        output_key=fields["output"],
+        output_key=fields.get("output", ""),
         is_text=fields.get("text", False),
         index_key=fields.get("index", ""),
         usage_keys=tuple(fields.get("usage", ())),
         shared_keys=frozenset(fields.get("shared", DEFAULT_SHARED_KEYS)),
         unless_keys=tuple(tuple(key.split(".")) for key in fields.get("unless", ())),
+        row_number_keys=tuple(fields["rowNumbers"].split(".")) if "rowNumbers" in fields else (),
     )
 
 

@@ -82,7 +82,7 @@ class Route:
 
     @property
     def may_combine(self) -> bool:
-        """Whether their requests are plain predictions, which may run again after a failed batch."""
+        """Whether their requests are plain predictions, which may run again after a combined call."""
         leaves_state = self.issues or self.issues_files or self.starts_task
         return self.route_class is RouteClass.INFERENCE and not (self.forbids_repeats or leaves_state or self.outcome)
 

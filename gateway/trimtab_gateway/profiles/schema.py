@@ -277,7 +277,11 @@ class Combine(Section):
         description="Their paths, such as `POST /classify`."
     )
     input: Key = Field(description="The key of the request's list of inputs, such as `data.rows`.")
-    output: str = Field(min_length=1, description="The response's top-level list, with one output for each input.")
+    output: str | None = Field(
+        None,
+        min_length=1,
+        description="The response's top-level list, with one output for each input. Default: the whole response.",
+    )
     text: bool = Field(False, description="Whether only strings are combined, and a lone string is one input.")
     index: str | None = Field(None, min_length=1, description="The field that numbers each output.")
     usage: Names = Field([], description="The response's top-level counts, or objects of counts. They are divided.")
@@ -287,6 +291,10 @@ class Combine(Section):
         "each request is sent again alone.",
     )
     unless: Annotated[list[Key], _ONE_OR_MORE] = Field([], description="The keys with which a request goes alone.")
+    rowNumbers: Key | None = Field(
+        None,
+        description="The key of a table's index. A call leaves out integers; other labels go alone.",
+    )
 
     @model_validator(mode="after")
     def _check_output(self) -> Self:

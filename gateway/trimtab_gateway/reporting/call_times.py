@@ -1,13 +1,14 @@
-"""Estimates how much of a server's time larger batches would save. This module is pure.
+"""Estimates how much of a server's time larger calls would save. This module is pure.
 
     seconds of a call = overhead + members x seconds per member
     shareable seconds = overhead x share of the calls that find riders x (1 - mean size / reachable size)
 
-Long inputs take longer and form smaller batches, so one line through all calls would show a gain that does not exist.
+Long inputs take longer and form smaller calls, so one line through all calls would show a gain that does not exist.
 Each route, model and power of two of the body's size therefore has its own line.
 """
 
 from math import sqrt
+from typing import NamedTuple
 
 from trimtab_gateway.request.headers import Request
 
@@ -18,11 +19,18 @@ MIN_CALLS = 10
 SLOPE_DEVIATIONS = 2.0
 """The standard errors that are added to the time per member. Fewer take noise for a gain, and remove replicas."""
 REACHABLE_SHARE = 0.75
-"""The mean batch may grow to this part of the largest recent one, which reflects every limit on its size. The rest
+"""The mean call may grow to this part of the learned size, which reflects the server's cost and every limit. The rest
 absorbs bursts. More saves replicas where calls are mostly overhead, and leaves less room for a rise.
 """
 MAX_LINES = 256
 """Bounds the memory, since clients choose the paths and the models."""
+
+
+class CallTiming(NamedTuple):
+    """A call's time without its checks, and the members that the gateway has learned to allow in such a call."""
+
+    seconds: float
+    max_members: int = 1
 
 
 class _Line:
@@ -35,19 +43,22 @@ class _Line:
         self._members_variance = 0.0
         self._seconds_variance = 0.0
         self._covariance = 0.0
-        self._largest_members = 1.0
+        self._combined_calls = 0
+        self._calls_per_member = 1.0
         self._calls_with_queue = 0
         self._combined_share = 0.0
 
-    def add(self, members: int, seconds: float, *, had_queue: bool) -> None:
-        self._largest_members = max(self._largest_members * (1.0 - 1.0 / MEMORY_CALLS), members)
+    def add(self, members: int, timing: CallTiming, *, had_queue: bool) -> None:
+        if members > 1:  # a harmonic mean, since an estimate from few calls may be far too large
+            self._combined_calls = min(self._combined_calls + 1, MEMORY_CALLS)
+            self._calls_per_member += (1.0 / timing.max_members - self._calls_per_member) / self._combined_calls
         if had_queue:  # a call that goes alone from an empty queue says nothing about the traffic
             self._calls_with_queue = min(self._calls_with_queue + 1, MEMORY_CALLS)
             self._combined_share += ((members > 1) - self._combined_share) / self._calls_with_queue
         self._calls = min(self._calls + 1, MEMORY_CALLS)
         weight = 1.0 / self._calls
         extra_members = members - self._mean_members
-        extra_seconds = seconds - self._mean_seconds
+        extra_seconds = timing.seconds - self._mean_seconds
         self._mean_members += weight * extra_members
         self._mean_seconds += weight * extra_seconds
         self._members_variance = (1.0 - weight) * (self._members_variance + weight * extra_members**2)
@@ -56,8 +67,8 @@ class _Line:
 
     @property
     def shareable_seconds(self) -> float:
-        """The part of a mean call that larger batches would save."""
-        saved_calls_share = max(1.0 - self._mean_members / (REACHABLE_SHARE * self._largest_members), 0.0)
+        """The part of a mean call that larger calls would save."""
+        saved_calls_share = max(1.0 - self._mean_members * self._calls_per_member / REACHABLE_SHARE, 0.0)
         return self._overhead_seconds * self._combined_share * saved_calls_share
 
     @property
@@ -77,7 +88,7 @@ class CallTimes:
     def __init__(self) -> None:
         self._lines: dict[tuple[str, str, int], _Line] = {}
 
-    def record(self, request: Request, members: int, seconds: float, *, had_queue: bool) -> float:
+    def record(self, request: Request, members: int, timing: CallTiming, *, had_queue: bool) -> float:
         """Add a successful call that began with this request, and return its shareable seconds.
 
         Args:
@@ -90,5 +101,5 @@ class CallTimes:
             if len(self._lines) >= MAX_LINES:
                 del self._lines[next(iter(self._lines))]
             self._lines[kind] = _Line()
-        self._lines[kind].add(members, seconds, had_queue=had_queue)
+        self._lines[kind].add(members, timing, had_queue=had_queue)
         return self._lines[kind].shareable_seconds

@@ -12,7 +12,7 @@ from trimtab_gateway.capacity.record import Source
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.pool.server import Server
-from trimtab_gateway.reporting.call_times import CallTimes
+from trimtab_gateway.reporting.call_times import CallTimes, CallTiming
 from trimtab_gateway.reporting.task_meter import TaskMeter
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.runtime import http_status
@@ -35,12 +35,17 @@ LONGEST_SECONDS = 1800.0
 
 
 @dataclass(slots=True)
-class _Batch:
-    """One call to a server for several requests. `answered_at` is set once it has succeeded."""
+class _CombinedCall:
+    """One call to a server for several requests. `answered_at` and `seconds` are set once it has succeeded.
+
+    Attributes:
+        seconds: without its checks. A new server's first ones would look like slower requests, and start more servers.
+    """
 
     assignment: Assignment
     size: int
     answered_at: float | None = None
+    seconds: float = 0.0
 
 
 class TrafficMeter:
@@ -56,8 +61,8 @@ class TrafficMeter:
         self._pool = pool
         self._waiting: dict[Hashable, Request] = {}
         self._running: dict[Hashable, tuple[Request, Assignment]] = {}
-        self._members: dict[Hashable, tuple[Request, _Batch]] = {}  # of batches, while they hold no slot
-        self._batches: dict[Hashable, _Batch] = {}  # the running ones, by leader
+        self._members: dict[Hashable, tuple[Request, _CombinedCall]] = {}  # of combined calls, while they hold no slot
+        self._calls: dict[Hashable, _CombinedCall] = {}  # the running ones, by leader
         self._call_times = CallTimes()
         self._has_combined = False
         self._started_with_queue: set[Hashable] = set()
@@ -105,32 +110,33 @@ class TrafficMeter:
             self._expect_client(request, assignment, assignment.ticket.started)
             self.on_activity()
 
-    def record_batch_start(self, leader: Hashable, riders: Sequence[Hashable]) -> None:
+    def record_call_start(self, leader: Hashable, riders: Sequence[Hashable]) -> None:
         """Note that waiting requests share the call of a request that has just started. They hold no slot."""
         if leader not in self._running:
             return
         self._has_combined = True
         self._started_with_queue.discard(leader)
-        batch = _Batch(self._running[leader][1], 1 + len(riders))
-        self._batches[leader] = batch
+        call = _CombinedCall(self._running[leader][1], 1 + len(riders))
+        self._calls[leader] = call
         for key in riders:
             if (request := self._waiting.pop(key, None)) is not None:
-                self._members[key] = request, batch
+                self._members[key] = request, call
 
-    def record_batch_end(self, leader: Hashable, riders: Sequence[Hashable], *, succeeded: bool) -> None:
-        """Count the time of a batch whose assignment has finished. After a failure, its members wait again."""
-        batch = self._batches.pop(leader, None)
-        if batch is None:
+    def record_call_end(self, leader: Hashable, riders: Sequence[Hashable], timing: CallTiming | None) -> None:
+        """Count the time of a call that has ended. Without a timing it has failed, and its members wait again."""
+        call = self._calls.pop(leader, None)
+        if call is None:
             return
         request, assignment = self._running.pop(leader)
-        self._members[leader] = request, batch
+        self._members[leader] = request, call
         ended_at = assignment.worked_until
         self._add_busy_time(assignment, ended_at, is_socket=False)
         members = [key for key in (leader, *riders) if key in self._members]
-        if succeeded:
-            batch.answered_at = ended_at
+        if timing is not None:
+            call.answered_at = ended_at
+            call.seconds = timing.seconds
             self._count_riders(assignment, len(members) - 1)
-            self._record_call(request, batch.size, ended_at - assignment.ticket.started, had_queue=True)
+            self._time_call(request, call.size, timing, had_queue=True)
         else:
             self._waiting.update((key, self._members.pop(key)[0]) for key in members)
 
@@ -171,7 +177,7 @@ class TrafficMeter:
         activity = self._add_busy_time(assignment, answered_at, is_socket=is_socket)
         seconds = answered_at - assignment.ticket.started
         if assignment.task is not None:
-            late_at = arrived_at + self._target_seconds if request.traffic.has_caller else inf
+            late_at = arrived_at + self._pool.target_seconds if request.traffic.has_caller else inf
             self._tasks.follow(assignment.task, assignment.engine, late_at, submission_seconds=seconds)
             return
         activity.finished += 1
@@ -188,20 +194,20 @@ class TrafficMeter:
             self._counts["completed_seconds"] += seconds
             self._count_completion(request, assignment, arrived_at, answered_at)
             if self._has_combined:
-                self._record_call(request, 1, seconds, had_queue=had_queue)
+                self._time_call(request, 1, CallTiming(seconds), had_queue=had_queue)
 
-    def _record_member_end(self, request: Request, batch: _Batch, arrived_at: float) -> None:
-        """Count a member of a batch as a request of its own, which took an equal share of the server's time."""
-        activity = self._activity[batch.assignment.engine.endpoint]
+    def _record_member_end(self, request: Request, call: _CombinedCall, arrived_at: float) -> None:
+        """Count a member of a call as a request of its own, which took an equal share of the server's time."""
+        activity = self._activity[call.assignment.engine.endpoint]
         activity.finished += 1
-        if batch.answered_at is None:  # its client has left
+        if call.answered_at is None:  # its client has left
             self._counts["failures"] += 1
-            self._count_riders(batch.assignment, 1)
+            self._count_riders(call.assignment, 1)
             return
-        seconds = (batch.answered_at - batch.assignment.ticket.started) / batch.size
+        seconds = call.seconds / call.size
         activity.finished_seconds += seconds
         self._counts["completed_seconds"] += seconds
-        self._count_completion(request, batch.assignment, arrived_at, batch.answered_at)
+        self._count_completion(request, call.assignment, arrived_at, call.answered_at)
 
     def _count_completion(
         self, request: Request, assignment: Assignment, arrived_at: float, answered_at: float
@@ -213,14 +219,14 @@ class TrafficMeter:
             activity = self._activity[assignment.engine.endpoint]
             activity.timed += 1
             activity.timed_seconds += answered_at - assignment.ticket.started
-            self._counts["late"] += answered_at - arrived_at > self._target_seconds
+            self._counts["late"] += answered_at - arrived_at > self._pool.target_seconds
 
     def _count_riders(self, assignment: Assignment, riders: int) -> None:
         self._counts["riders"] += riders
         self._activity[assignment.engine.endpoint].riders += riders
 
-    def _record_call(self, request: Request, members: int, seconds: float, *, had_queue: bool) -> None:
-        self._counts["shareable_seconds"] += self._call_times.record(request, members, seconds, had_queue=had_queue)
+    def _time_call(self, request: Request, members: int, timing: CallTiming, *, had_queue: bool) -> None:
+        self._counts["shareable_seconds"] += self._call_times.record(request, members, timing, had_queue=had_queue)
 
     def _expect_client(self, request: Request, assignment: Assignment, now: float) -> None:
         """Note how long a bound request's client may return. One with a task is done once it has fetched it."""
@@ -233,11 +239,6 @@ class TrafficMeter:
         clients[_client_of(request)] = now + (DOWNLOAD_SECONDS if ends_with_task else SESSION_SECONDS)
         while len(clients) > MAX_CLIENTS:
             del clients[next(iter(clients))]
-
-    @property
-    def _target_seconds(self) -> float:
-        settings = self._pool.settings
-        return (settings.admission.response_seconds if settings.admission else settings.response_seconds) or inf
 
     def _add_busy_time(self, assignment: Assignment, until: float, *, is_socket: bool) -> Activity:
         """Count a request's time since the last report, and return its server's activity."""

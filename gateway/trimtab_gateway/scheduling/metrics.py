@@ -94,17 +94,19 @@ class ServerMetrics:
 
     Attributes:
         job_attempts: the part of `requests` that ran a stored job.
-        combined: the part of `requests` that `batches` have answered. One of `failed_batches` counts as one request.
+        combined: the part of `requests` that `combined_calls` have answered. A failed one counts as one request.
+        checks: the members of those calls that were also sent alone, by verdict.
         cached_bytes: the part of `prompt_bytes` that the server was expected to have cached.
         ttft_seconds: from the choice of the server to the first token, for the requests whose first token is reported.
         latency_seconds: from the choice of the server to the end of a successful inference.
     """
 
     __slots__ = (
-        "batches",
         "cached_bytes",
+        "checks",
         "combined",
-        "failed_batches",
+        "combined_calls",
+        "failed_combined_calls",
         "job_attempts",
         "latency_seconds",
         "prompt_bytes",
@@ -114,7 +116,8 @@ class ServerMetrics:
 
     def __init__(self) -> None:
         self.requests = self.job_attempts = self.prompt_bytes = self.cached_bytes = 0
-        self.batches = self.combined = self.failed_batches = 0
+        self.combined_calls = self.combined = self.failed_combined_calls = 0
+        self.checks = Counter[str]()
         self.ttft_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
         self.latency_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
 
@@ -126,9 +129,9 @@ class ServerMetrics:
             self.prompt_bytes += placement.prompt_bytes
             self.cached_bytes += placement.cached_bytes
 
-    def count_batch(self, members: int, traffic: TrafficClass) -> None:
-        """Count the members of a successful batch, which has counted as one request so far."""
-        self.batches += 1
+    def count_combined_call(self, members: int, traffic: TrafficClass) -> None:
+        """Count the members of a successful call, which has counted as one request so far."""
+        self.combined_calls += 1
         self.combined += members
         self.requests += members - 1
         self.job_attempts += 0 if traffic.has_caller else members - 1
@@ -142,9 +145,10 @@ class ServerMetrics:
         difference = ServerMetrics()
         difference.requests = self.requests - earlier.requests
         difference.job_attempts = self.job_attempts - earlier.job_attempts
-        difference.batches = self.batches - earlier.batches
+        difference.combined_calls = self.combined_calls - earlier.combined_calls
         difference.combined = self.combined - earlier.combined
-        difference.failed_batches = self.failed_batches - earlier.failed_batches
+        difference.failed_combined_calls = self.failed_combined_calls - earlier.failed_combined_calls
+        difference.checks = self.checks - earlier.checks
         difference.prompt_bytes = self.prompt_bytes - earlier.prompt_bytes
         difference.cached_bytes = self.cached_bytes - earlier.cached_bytes
         difference.ttft_seconds = self.ttft_seconds.since(earlier.ttft_seconds)

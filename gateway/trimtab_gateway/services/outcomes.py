@@ -42,7 +42,7 @@ class Facts:
         prefill_server: None unless its service has the decode role.
         status: the one that its client got; 0 if there is none yet.
         answer: the gateway's own response, if any.
-        batch_size: the inputs of the batch that has answered it; 0 if it went alone.
+        combined_inputs: those of the combined call that has answered it; 0 if it went alone.
     """
 
     outcomes: Outcomes | None = None
@@ -53,7 +53,7 @@ class Facts:
     prefill_server: str | None = None
     status: int = 0
     answer: Answer | None = None
-    batch_size: int = 0
+    combined_inputs: int = 0
 
 
 class Outcome(NamedTuple):

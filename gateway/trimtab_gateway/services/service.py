@@ -1,7 +1,7 @@
 """One policy's servers behind the gateway, with everything that routes and admits its requests."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from math import inf
@@ -18,10 +18,10 @@ from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, Ho
 from trimtab_gateway.admission.leases import Leases
 from trimtab_gateway.admission.messages import RefusalSummary
 from trimtab_gateway.capacity.record import Source
+from trimtab_gateway.envoy.call_socket import CallSender
 from trimtab_gateway.follow_ups.bindings import Bindings, Memory
 from trimtab_gateway.follow_ups.follow_up import FollowUp
 from trimtab_gateway.grpc.stream import WatchRegistry
-from trimtab_gateway.pool import client
 from trimtab_gateway.pool.adapter_loader import AdapterLoader
 from trimtab_gateway.pool.client import Page
 from trimtab_gateway.pool.health_check import Probe, probe
@@ -44,7 +44,7 @@ from trimtab_gateway.runtime.lag import Lag
 from trimtab_gateway.runtime.tasks import BackgroundTasks
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
-from trimtab_gateway.services.batches import Batches
+from trimtab_gateway.services.combiner import Combiner
 from trimtab_gateway.services.direct import DirectService
 from trimtab_gateway.services.outcomes import Outcomes
 
@@ -86,7 +86,7 @@ class Shared:
         guarded_routes: see `access.find_guarded_routes`; None until the services are known.
         follows_ids: whether a random id binds requests to the server that has issued it, also without a profile.
         bindings: which server holds which name, for all services.
-        sees_whole_requests: whether Envoy can show the picker all headers, which it needs to send a batch.
+        call_sender: sends a combined call through Envoy; None if Envoy is not configured for combining.
         has_combining_service: returns whether any service combines requests. Another thread may call it.
         jobs: the queues of HTTP jobs; None without `--jobs`.
         job_operators: who sees their ids on the dashboard, if API keys do not decide that.
@@ -120,9 +120,8 @@ class Shared:
     guarded_routes: tuple[Route, ...] | None = None
     follows_ids: bool = True
     bindings: Memory = field(default_factory=Memory)
-    sees_whole_requests: bool = False
     has_combining_service: Callable[[], bool] = lambda: False
-    send_batch: Callable[..., Awaitable[client.Response]] = client.request
+    call_sender: CallSender | None = None
 
     @property
     def profiles(self) -> Profiles:
@@ -158,7 +157,7 @@ class Service:
         self.overloads = 0
         self.outcomes = Outcomes()
         self.model_labels: set[str] = set()
-        self.batches = Batches()
+        self.combiner = Combiner(self.policy, clock)
         self._has_announced_swaps = self._has_suggested_slots = False
         self.pool = pool = Pool(state, clock, shared.upstreams, shared.profiles)
         self.bindings = Bindings(self.policy, shared.bindings, redis, shared.redis_timeout_seconds, clock)
@@ -276,6 +275,7 @@ class Service:
         problems = [status.fault] if status.fault else []
         problems += pool.health.problems()
         problems += self.discovery.problems()
+        problems += self.combiner.list_problems()
         problems += self._find_redis_problems()
         routing = f"requests go to {_count(len(pool.health.serving()), 'server')}"
         if pool.members.is_asleep:

@@ -4,10 +4,11 @@ Each gRPC call carries one HTTP request, and `handle` takes it through all its s
 raises `Answered`. If the client disconnects, the coroutine is closed, and each `with` releases what it holds.
 """
 
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 
 from trimtab_gateway.admission.leases import is_verified
 from trimtab_gateway.admission.passage import Passage, check_priority
+from trimtab_gateway.combining.response import Share
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.proxy import Proxy
 from trimtab_gateway.grpc.call import Call
@@ -27,7 +28,7 @@ from trimtab_gateway.services.lookup import Destination
 from trimtab_gateway.services.service import Service
 from trimtab_gateway.stages.body import Body
 from trimtab_gateway.stages.body_transfer import BodyTransfer
-from trimtab_gateway.stages.combine import Combined, admit_or_combine
+from trimtab_gateway.stages.combine import admit_or_combine, send_share
 from trimtab_gateway.stages.routing import route
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
@@ -38,9 +39,7 @@ async def handle(picker: Picker, call: Call) -> None:
     """Take one request from its headers to the end of its response."""
     with Proxy(picker, call) as proxy:
         request = await proxy.receive_request()
-        job_step = "" if picker.directory.shared.jobs is None else _apply_job_header(request)
-        if request.prefers_async and picker.directory.shared.jobs is None:
-            picker.warn_once("requests with Prefer: respond-async go straight to a server; add --jobs to queue them")
+        job_step = _apply_job_header(picker, request)
         if proxy.may_route_alone and not (request.is_application or job_step):
             return
         proxy.facts.outcomes = picker.directory.unrouted_outcomes if job_step in ("", "run") else None
@@ -66,7 +65,7 @@ async def handle(picker: Picker, call: Call) -> None:
                 with lease as verification:
                     if verification is not None and await is_verified(verification):
                         request.traffic = LEASED
-                    with suppress(Combined), Passage(service.hold_queue, request, transfer) as passage:
+                    with Passage(service.hold_queue, request, transfer) as passage:
                         service.refresh_models_if_old()
                         await passage.wait_for_cold_start()
                         if passage.waiter.had_cold_start:
@@ -78,13 +77,15 @@ async def handle(picker: Picker, call: Call) -> None:
                         await follow_up.join_session()
                         prefill = body.take_prefill_plan(service, passage)
                         await body.wait_for_previous_response()
-                        prompt = body.prompts.get(service.pool)
-                        engine = await admit_or_combine(proxy, service, passage, follow_up, prompt)
-                        engine = await follow_up.bind_on_dispatch(engine)
+                        admitted = await admit_or_combine(proxy, service, passage, follow_up, body.prompts)
 
-                        with route(proxy, destination, body, passage, engine, prefill) as response:
-                            transfer.return_to_proxy()
-                            await response.track(reset, follow_up)
+                        if isinstance(admitted, Share):
+                            send_share(proxy, service, admitted)
+                        else:
+                            engine = await follow_up.bind_on_dispatch(admitted)
+                            with route(proxy, destination, body, passage, engine, prefill) as response:
+                                transfer.return_to_proxy()
+                                await response.track(reset, follow_up)
         except Answered as answered:
             proxy.answer(answered.answer)
         await proxy.pass_on_all()
@@ -96,8 +97,12 @@ def _classify_again(service: Service, request: Request) -> None:
     check_route(service, request)
 
 
-def _apply_job_header(request: Request) -> str:
+def _apply_job_header(picker: Picker, request: Request) -> str:
     """Mark a job as one, and return the step that the jobs process asks for; empty for a client's request."""
+    if picker.directory.shared.jobs is None:
+        if request.prefers_async:
+            picker.warn_once("requests with Prefer: respond-async go straight to a server; add --jobs to queue them")
+        return ""
     step, _, argument = request.headers.get(JOB_HEADER, "").partition(" ")
     if step == "run":
         request.traffic = JOB

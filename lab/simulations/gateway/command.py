@@ -47,7 +47,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     playing.add_argument("--sizes", action="store_true", help="draw bodies whose size may predict their time")
     playing.add_argument("--transfers", action="store_true", help="draw clients that upload or download slowly")
-    playing.add_argument("--combine", action="store_true", help="draw embeddings behind --combine, and faulty batches")
+    playing.add_argument("--combine", action="store_true", help="draw embeddings behind --combine, and faulty lists")
     playing.add_argument("--exact-timers", action="store_true", help="do not slow the polling for long requests")
     playing.add_argument("--log", action="store_true", help="print the gateway's log")
 

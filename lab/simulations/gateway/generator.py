@@ -8,7 +8,7 @@ from typing import Any
 
 from lab.models.servers.calls import COMPLETIONS_PATH, EMBEDDINGS_PATH, GENERATE_PATH, Call
 from lab.models.servers.plain import FULL_BATCH_FACTOR
-from lab.simulations.gateway.scenes import BATCH_FAULTS, LONGER_FACTOR, SERVER_EVENTS, Scene
+from lab.simulations.gateway.scenes import LIST_FAULTS, LONGER_FACTOR, SERVER_EVENTS, Scene
 
 KINDS = ("queue", "queue", "queue", "refuse", "batch", "share", "parallel", "swap", "task", "llm")
 FLEET_SIZES = (1, 2, 2, 2, 3, 3, 4, 4, 6, 8, 16)
@@ -33,7 +33,7 @@ SECOND_ROUTE_SHARE = 0.2
 EXPECTED_LOAD_REQUESTS = 2
 """What model loads add to the mean request behind a plain load balancer, in mean requests."""
 UNCOMBINABLE_KINDS = ("llm", "task", "parallel")
-BATCH_FAULT_PROBABILITY = 0.4
+LIST_FAULT_PROBABILITY = 0.4
 VARIANT_HEADER = "x-variant"
 """A header that changes a server's outputs, and that the gateway does not know."""
 
@@ -106,7 +106,7 @@ def draw_combining(scene: Scene) -> Scene:
         combine_limit=random.choice((4, 32, 32)),
         load=round(scene.load * random.choice((1, 1.5)), 2),
         burst_size=max(scene.burst_size, random.choice((1, 4, 16))),
-        batch_fault=random.choice(BATCH_FAULTS) if random.random() < BATCH_FAULT_PROBABILITY else "",
+        list_fault=random.choice(LIST_FAULTS) if random.random() < LIST_FAULT_PROBABILITY else "",
     )
 
 
@@ -224,7 +224,7 @@ def _draw_call(scene: Scene, number: int, random: Random) -> tuple[Call, float]:
 
 
 def _add_inputs(scene: Scene, call: Call) -> Call:
-    """Turn a request into one for embeddings. Most have one short text, and can share a batch."""
+    """Turn a request into one for embeddings. Most have one short text, and can share a call."""
     random = Random(f"inputs {scene.seed} {call.number}")
     text = "word " * random.choice((4, 4, 8, 12, 60))
     inputs = (text,) * random.choice((1, 1, 1, 1, 3))

@@ -33,7 +33,7 @@ def connect_to(servers: Mapping[str, Server]) -> Iterator[None]:
         if server.state is State.ERROR_PAGE:
             await asyncio.sleep(ERROR_PAGE_SECONDS)
             return Response(server.spec.error_page_status, {"content-type": "text/html"}, ERROR_PAGE.encode())
-        seconds = connection._timeout_seconds if server.spec.blocks_pages else None
+        seconds = connection.timeout_seconds if server.spec.blocks_pages else None
         try:
             status, text = await asyncio.wait_for(server.get_page(target), seconds)
         except TimeoutError:

@@ -9,8 +9,11 @@ SERVER_EVENTS = ("restart_at", "join_at", "leave_at", "hang_at", "fail_at", "slo
 """Each of these happens to a server of its own, starting with the fastest."""
 DEPARTURES = ("drain_at", "vanish_at", "error_page_at")
 """Further such events, which only the scenes of `--departures` have."""
-BATCH_FAULTS = ("limit", "short", "reversed", "second-list")
-"""A server refuses large batches, omits an output, lists the outputs in reverse, or adds a list about all inputs."""
+LIST_FAULTS = ("limit", "short", "reversed", "second-list", "rotated", "sorted", "shuffled", "mixed")
+"""A server refuses long lists, omits an output, lists the numbered outputs in reverse, or adds a list about all inputs.
+With status 200 and the right numbers, it may also move each output to the next input, sort the outputs by the inputs'
+length, shuffle them, or let each depend on the input before it.
+"""
 LONGER_FACTOR = 10
 MODEL_LOAD_REQUESTS = 3
 """The time to load a model, in mean requests."""
@@ -34,7 +37,7 @@ class Scene:
     stops_on_disconnect: bool = False
     blocks_pages: bool = False
     warmup: float = 0.0  # in mean requests
-    batch_fault: str = ""  # one of `BATCH_FAULTS`
+    list_fault: str = ""  # one of `LIST_FAULTS`
 
     # Requests
     sigma: float = 0.0  # of their log-normal lengths
@@ -119,7 +122,7 @@ class Scene:
     def _combining_problem(self) -> str:
         if self.combine_limit and (not self.stated_slots or self.uses_get or self.kind == "task"):
             return "combine_limit needs stated slots, and POST requests that are no tasks"
-        return "" if self.batch_fault in ("", *BATCH_FAULTS) else f"the batch faults are {', '.join(BATCH_FAULTS)}"
+        return "" if self.list_fault in ("", *LIST_FAULTS) else f"the list faults are {', '.join(LIST_FAULTS)}"
 
     @property
     def longest_seconds(self) -> float:

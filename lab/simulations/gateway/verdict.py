@@ -25,7 +25,7 @@ class Outcome:
         lost: those of them that failed, or missed the SLO.
         served: in a scene with jobs, the requests and jobs that had succeeded by the last arrival.
         received: each server's inference requests.
-        combined: the requests and jobs that got their answer from a batch.
+        combined: the requests and jobs that got their answer from a combined call.
     """
 
     valid: int = 0

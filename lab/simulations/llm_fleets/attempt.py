@@ -7,6 +7,7 @@ from lab.mocks.llm.prompts import BLOCK_TOKENS
 from lab.simulations.llm_fleets.workloads import Turn
 from trimtab.balancer.prefix_router import BYTES_PER_TOKEN
 from trimtab.balancer.prompt import BLOCK_ENDS, Prompt
+from trimtab_gateway.combining.response import Share
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.services.service import Service
 
@@ -47,10 +48,11 @@ class Attempt:
         self._queue.leave(self._waiter, succeeded=False)
         self._refuse(description, retry_after_seconds)
 
-    def on_admitted(self, endpoint: str) -> None:
+    def on_admitted(self, result: str | Share) -> None:
         """Have the scheduler assign a server, and submit the request."""
+        assert isinstance(result, str)
         prompts = {self._service.pool: self._prompt}
-        self.assignment = self._service.scheduler.assign(self._request, prompts, endpoint=endpoint)
+        self.assignment = self._service.scheduler.assign(self._request, prompts, endpoint=result)
         self._submit(self)
 
     def on_first_token(self, *, may_be_withheld: bool = False) -> None:

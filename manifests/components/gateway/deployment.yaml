@@ -66,6 +66,7 @@ spec:
             - { name: policies, mountPath: /etc/trimtab/policies, readOnly: true }
             - { name: config, mountPath: /etc/trimtab/envoy, readOnly: true }
             - { name: rendered, mountPath: /etc/envoy }
+            - { name: sockets, mountPath: /etc/envoy/sockets }
             - { name: api-access, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
       containers:
         - name: envoy
@@ -91,11 +92,14 @@ spec:
           securityContext: *restricted
           volumeMounts:
             - { name: rendered, mountPath: /etc/envoy, readOnly: true }
+            - { name: sockets, mountPath: /etc/envoy/sockets }
       volumes:
         - name: config
           configMap: { name: trimtab-gateway }
         - name: rendered
           emptyDir: { medium: Memory, sizeLimit: 32Mi } # may hold keys, which must not reach the node's disk
+        - name: sockets
+          emptyDir: {} # for the picker's combined calls, which leave through Envoy
         - name: policies
           configMap: { name: trimtab-policies, optional: true }
         - name: api-access

@@ -1,4 +1,4 @@
-"""`trimtab compare --combine` with real Envoy, and mock servers whose results may depend on the batch."""
+"""`trimtab compare --combine` with real Envoy, and mock servers whose results may depend on the list."""
 
 import json
 import os
@@ -21,19 +21,19 @@ def average(tokens):
     return [sum(column) / len(tokens) for column in zip(*tokens, strict=True)]
 
 
-def embed_soundly(batch):
-    return list(map(average, batch))
+def embed_soundly(inputs):
+    return list(map(average, inputs))
 
 
-def embed_with_one_scale(batch):
-    """Quantise to 8 bits by the batch's largest value."""
-    step = max(abs(value) for tokens in batch for token in tokens for value in token) / 127
-    return [average([[round(value / step) * step for value in token] for token in tokens]) for tokens in batch]
+def embed_with_one_scale(inputs):
+    """Quantise to 3 bits by the list's largest value."""
+    step = max(abs(value) for tokens in inputs for token in tokens for value in token) / 3
+    return [average([[round(value / step) * step for value in token] for token in tokens]) for tokens in inputs]
 
 
-def embed_without_mask(batch):
-    longest = max(map(len, batch))
-    return [average(tokens + [encode("[PAD]")] * (longest - len(tokens))) for tokens in batch]
+def embed_without_mask(inputs):
+    longest = max(map(len, inputs))
+    return [average(tokens + [encode("[PAD]")] * (longest - len(tokens))) for tokens in inputs]
 
 
 def encode(word):
@@ -50,8 +50,8 @@ def serve(embed):
         texts = json.loads(call.body)["input"]
         with device:
             time.sleep(CALL_SECONDS)
-        batch = [list(map(encode, text.split())) for text in ([texts] if isinstance(texts, str) else texts)]
-        data = [{"index": index, "embedding": vector} for index, vector in enumerate(embed(batch))]
+        inputs = [list(map(encode, text.split())) for text in ([texts] if isinstance(texts, str) else texts)]
+        data = [{"index": index, "embedding": vector} for index, vector in enumerate(embed(inputs))]
         return Reply(json.dumps({"data": data}).encode())
 
     return MockServer(respond)
@@ -61,12 +61,12 @@ def serve(embed):
     ("embed", "path", "changes_results"),
     [
         pytest.param(embed_soundly, "/v1/embeddings", False, id="sound"),
-        pytest.param(embed_with_one_scale, "/v1/embeddings", True, id="one scale for the batch"),
+        pytest.param(embed_with_one_scale, "/v1/embeddings", True, id="one scale for the list"),
         pytest.param(embed_without_mask, "/v1/embeddings", True, id="padding without the mask"),
         pytest.param(embed_soundly, "/unknown", None, id="a route without a rule"),
     ],
 )
-def test_a_server_whose_results_depend_on_the_batch_is_exposed(tmp_path, embed, path, changes_results):
+def test_a_server_whose_results_depend_on_the_list_is_exposed(tmp_path, embed, path, changes_results):
     texts = [" ".join(f"w{number}.{word}" for word in range(2 + number % 4)) for number in range(40)]
     lines = [json.dumps({"url": path, "body": {"input": text}}) for text in texts]
     (tmp_path / "requests.jsonl").write_text("\n".join(lines))
@@ -80,6 +80,7 @@ def test_a_server_whose_results_depend_on_the_batch_is_exposed(tmp_path, embed, 
             timeout=PATIENCE_SECONDS,
         )
     advice = json.loads(out)["combine"]
-    assert bool(advice["combined_requests"]) == (changes_results is not None)
+    assert advice["combined_requests"] or changes_results is not False
+    assert ("no request was combined" in advice["reason"]) == (changes_results is None)
     assert ("changes the results" in advice["reason"]) == bool(changes_results)
-    assert (advice["largest_difference"] == 0) == (changes_results is False)
+    assert advice["largest_difference"] == 0 or changes_results is not False

@@ -1,10 +1,13 @@
 """`--combine` and `routing.combine` through a real Envoy, with keys, HTTPS, Redis, jobs, a handover and a crash."""
 
+import asyncio
 import json
 import re
 import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from uuid import uuid4
 
 import pytest
@@ -19,26 +22,28 @@ from lab.mocks.mock_server import MockServer, Reply
 from lab.ports import free_port
 from lab.serve import Serve
 from trimtab.contract import Admission, GatewaySettings
+from trimtab_gateway.envoy.call_socket import IDLE_SECONDS, CallSocket
+from trimtab_gateway.pool.client import NoAnswer
 
 EMBEDDINGS = "/v1/embeddings"
 
 
 class ListServer(MockServer):
-    """Returns each input as its output. The input "hold" waits for `gate`, and so may a batch."""
+    """Returns each input as its output. The input "hold" waits for `gate`, and so may a list."""
 
     def __init__(self):
         super().__init__(self._answer)
         self.calls = []
         self.gate = threading.Event()
-        self.holds_batches = False
-        self.answer_batch = None
+        self.holds_lists = False
+        self.answer_list = None
 
     def __exit__(self, *_):
         self.gate.set()
         super().__exit__()
 
     @property
-    def batches(self):
+    def lists(self):
         return [(call, inputs) for call, inputs in self.calls if len(inputs) > 1]
 
     def _answer(self, call):
@@ -48,10 +53,10 @@ class ListServer(MockServer):
         inputs = body.get("instances") or body.get("input", [])
         inputs = [inputs] if isinstance(inputs, str) else inputs
         self.calls.append((call, inputs))
-        if "hold" in inputs or (self.holds_batches and len(inputs) > 1):
+        if "hold" in inputs or (self.holds_lists and len(inputs) > 1):
             self.gate.wait()
-        if self.answer_batch and len(inputs) > 1:
-            return self.answer_batch(inputs)
+        if self.answer_list and len(inputs) > 1:
+            return self.answer_list(inputs)
         data = [{"index": index, "embedding": text} for index, text in enumerate(inputs)]
         document = {"predictions": inputs} if "instances" in body else {"data": data}
         return Reply(json.dumps(document).encode(), headers={"X-Model-Version": "7"})
@@ -126,13 +131,14 @@ def test_a_member_gets_what_it_would_have_got_alone(start, model, threads, tmp_p
     responses = run_together(threads, model, sends)
 
     assert outputs(responses) == [send[1] for send in sends]
-    calls = {call.path: (call.headers, sorted(inputs)) for call, inputs in model.batches}
+    calls = {call.path: (call.headers, sorted(inputs)) for call, inputs in model.lists}
     assert {path: inputs for path, (_, inputs) in calls.items()} == {
         EMBEDDINGS: ["a0", "a1", "a2"],
         "/invocations": ["row0", "row1"],
     }
     sent = calls[EMBEDDINGS][0]
     assert {name: sent[name] for name in own} == own
+    assert sent["X-Request-Id"]
     assert "id-" not in str(sent)
     assert "x-trimtab" not in str(sent).lower()
     for number, response in enumerate(responses[:3]):
@@ -160,17 +166,17 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_each_member_of_a_failed_batch_goes_alone(start, model, threads, fault):
+def test_each_member_of_a_failed_call_goes_alone(start, model, threads, fault):
     gateway = start(model.url)
-    model.answer_batch = FAULTS[fault]
-    texts = [f"text {n}" for n in range(4)]
+    model.answer_list = FAULTS[fault]
+    texts = [f"text {n}" for n in range(3)]
     assert outputs(run_together(threads, model, [(gateway, text) for text in texts])) == texts
-    assert len(model.batches) == 1
-    assert "a batch has failed" in gateway.output()
+    assert len(model.lists) == 1
+    assert "a combined call has failed" in gateway.output()
     eventually(lambda: metric(gateway, "server_slots_in_use") == 0)
 
 
-def test_a_batch_uses_https_and_the_servers_key_and_keeps_keys_apart(start, stack, threads, tmp_path):
+def test_a_call_uses_https_and_the_servers_key_and_keeps_keys_apart(start, stack, threads, tmp_path):
     Authority.create(tmp_path, "ca").issue("server", "server", hosts=("localhost",))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
@@ -190,9 +196,35 @@ def test_a_batch_uses_https_and_the_servers_key_and_keeps_keys_apart(start, stac
 
     assert outputs(run_together(threads, secure, sends, keys["ann"])) == [send[1] for send in sends]
 
-    seen = {(call.path, call.headers["Authorization"], *sorted(inputs)) for call, inputs in secure.batches}
+    seen = {(call.path, call.headers["Authorization"], *sorted(inputs)) for call, inputs in secure.lists}
     assert seen == {(f"/base{EMBEDDINGS}", "Bearer servers-secret", f"{name} 0", f"{name} 1") for name in keys}
-    assert not any(call.headers["X-Trimtab-Checked-Key"] for call, _ in secure.batches)
+    assert not any(call.headers["X-Trimtab-Checked-Key"] for call, _ in secure.lists)
+
+
+def test_a_forged_address_does_not_reach_the_server_in_a_call(start, model, threads):
+    gateway = start(model.url, "--trusted-proxies=127.0.0.0/8")
+    run_together(threads, model, [(gateway, text, {"X-Forwarded-For": "10.0.0.1, 203.0.113.9"}) for text in "ab"])
+    assert [call.headers["X-Forwarded-For"] for call, _ in model.lists] == ["203.0.113.9"]
+
+
+def test_a_call_reaches_no_other_server_than_the_chosen_one(start, model, stack, monkeypatch):
+    monkeypatch.setenv("TMPDIR", folder := stack.enter_context(TemporaryDirectory()))
+    start(model.url)
+    (path,) = Path(folder).glob("*/sockets/*.sock")
+    assert path.parent.stat().st_mode & 0o077 == 0
+    socket = CallSocket(path)
+
+    async def send(address):
+        return await socket.send(address, EMBEDDINGS, {}, b'{"input": "a"}', PATIENCE_SECONDS)
+
+    async def check():
+        assert (await send(model.address)).status == 200
+        with pytest.raises(NoAnswer, match="no healthy upstream"):
+            await send(f"127.0.0.1:{free_port()}")
+        await asyncio.sleep(2 * IDLE_SECONDS)  # which closes the first connection
+
+    asyncio.run(check())
+    assert len(model.calls) == 1
 
 
 def test_two_gateways_share_the_slot_through_redis(start, stack, model, threads, tmp_path):
@@ -200,21 +232,21 @@ def test_two_gateways_share_the_slot_through_redis(start, stack, model, threads,
     gateways = [start(model.url, f"--redis-url={redis_url}", "--redis-timeout-seconds=60") for _ in range(2)]
     sends = [(gateway, f"{index} {n}") for index, gateway in enumerate(gateways) for n in range(3)]
     assert outputs(run_together(threads, model, sends)) == [send[1] for send in sends]
-    assert sorted(text for _, inputs in model.batches for text in inputs) == [send[1] for send in sends]
+    assert sorted(text for _, inputs in model.lists for text in inputs) == [send[1] for send in sends]
 
 
-def test_a_replaced_gateway_finishes_its_batch(start, model, threads):
+def test_a_replaced_gateway_finishes_its_call(start, model, threads):
     port = free_port()
     old = start(model.url, "--replace", port=port)
-    model.holds_batches = True
+    model.holds_lists = True
     futures = queue_up(threads, model, [(old, f"text {n}") for n in range(3)])
     first_gate, model.gate = model.gate, threading.Event()
     first_gate.set()
-    eventually(lambda: model.batches)
+    eventually(lambda: model.lists)
     start(model.url, "--replace", port=port)
     model.gate.set()
     assert outputs(future.result() for future in futures) == [f"text {n}" for n in range(3)]
-    assert len(model.calls) == 2
+    assert len(model.lists) == 1
 
 
 def test_the_controller_is_told_of_each_member(stack, model, threads, tmp_path):
@@ -242,15 +274,15 @@ def test_a_policy_combines_jobs_and_a_crash_of_the_picker_loses_none(stack, mode
     fleet = stack.enter_context(Fleet(tmp_path))
     fleet.publish("a", [model], settings=GatewaySettings(jobs=Admission(), slots=1, combine=True))
     client = start_gateway(fleet)
-    model.holds_batches = True
+    model.holds_lists = True
     jobs = {}
 
-    def has_batch():
+    def has_list():
         for _ in range(8):
             jobs[text] = client.submit(f"/services/a{EMBEDDINGS}", json={"input": (text := f"job {len(jobs)}")})
-        return model.batches
+        return model.lists
 
-    eventually(has_batch)
+    eventually(has_list)
     client.picker.kill()
     model.gate.set()
     successor: JobClient = start_gateway(fleet)

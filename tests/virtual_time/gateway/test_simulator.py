@@ -18,7 +18,7 @@ from lab.simulations.gateway.rules import RULES, replacing
 from lab.simulations.gateway.scenes import Scene
 from lab.simulations.gateway.verdict import Outcome, find_deficits
 from lab.simulations.gateway.world import World
-from trimtab_gateway.combining.batch import Batch
+from trimtab_gateway.combining.response import Outputs
 from trimtab_gateway.stages import combine
 
 SMALL = Scene(requests=30, work_seconds=0.2, sigma=0.3)
@@ -59,43 +59,49 @@ def test_with_combining_and_faults_no_answer_is_wrong_lost_or_given_twice(draw, 
 
 
 @pytest.mark.parametrize(
-    ("batch_fault", "is_combined"), [("limit", True), ("reversed", True), ("short", False), ("second-list", False)]
+    ("list_fault", "is_combined"), [("limit", True), ("reversed", True), ("short", False), ("second-list", False)]
 )
-def test_every_request_succeeds_on_servers_with_faulty_batches(batch_fault, is_combined):
-    outcome = play_gateway(replace(COMBINING, batch_fault=batch_fault))
+def test_every_request_succeeds_on_servers_with_faulty_lists(list_fault, is_combined):
+    outcome = play_gateway(replace(COMBINING, list_fault=list_fault))
     assert (outcome.lost, outcome.violations, outcome.combined > 0) == (0, {}, is_combined)
 
 
+@pytest.mark.parametrize("list_fault", ["rotated", "sorted", "shuffled", "mixed"])
+def test_a_server_that_always_reorders_or_mixes_outputs_gives_no_wrong_answer(list_fault):
+    outcome = play_gateway(replace(COMBINING, list_fault=list_fault))
+    assert (outcome.lost, outcome.violations) == (0, {})
+
+
 @pytest.mark.parametrize("event", ["restart_at", "drain_at"])
-def test_the_leader_of_a_failed_batch_waits_for_another_slot_if_its_server_is_gone(event):
+def test_the_leader_of_a_failed_call_waits_for_another_slot_if_its_server_is_gone(event):
     workload = {"requests": 60, "burst_size": 1, "load": 3.0, "work_seconds": 4.0}
     outcome = play_gateway(replace(COMBINING, **workload, **{event: 0.2}))
     assert (outcome.lost, outcome.violations) == (0, {})
 
 
-def _split_in_reverse(batch, body, split=Batch.split):
-    return split(batch, body)[::-1]
+def _divide_in_reverse(outputs, divide=Outputs.divide):
+    return divide(outputs)[::-1]
 
 
-def _answer_twice(*arguments, answer=combine._answer):
+def _answer_twice(*arguments, answer=combine.send_share):
     answer(*arguments)
     answer(*arguments)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "replacement", "batch_fault", "harm"),
+    ("name", "replacement", "list_fault", "harm"),
     [
-        pytest.param("combining.batch.Batch.split", _split_in_reverse, "", WRONG, id="another's output"),
-        pytest.param("combining.part.select_own", lambda _: (), "", WRONG, id="headers ignored"),
+        pytest.param("combining.response.Outputs.divide", _divide_in_reverse, "", WRONG, id="another's output"),
+        pytest.param("combining.checks.Checks.select", lambda *_: [], "rotated", WRONG, id="no checks"),
         pytest.param("admission.hold_queue.HoldQueue.take_back", lambda *_: None, "", LOST, id="no share"),
         pytest.param("admission.hold_queue.HoldQueue.take_back", lambda *_: None, "short", LOST, id="not requeued"),
-        pytest.param("stages.combine._answer", _answer_twice, "", TWICE, id="two replies"),
+        pytest.param("stages.ext_proc.send_share", _answer_twice, "", TWICE, id="two replies"),
     ],
 )
-def test_a_fault_in_combining_is_a_harm(name, replacement, batch_fault, harm):
+def test_a_fault_in_combining_is_a_harm(name, replacement, list_fault, harm):
     with replacing({f"trimtab_gateway.{name}": replacement}):
-        assert harm in play_gateway(replace(COMBINING, batch_fault=batch_fault)).violations
+        assert harm in play_gateway(replace(COMBINING, list_fault=list_fault)).violations
 
 
 def test_a_seed_keeps_its_scene():

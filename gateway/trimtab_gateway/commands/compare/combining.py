@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from trimtab._project import DOCS
+from trimtab_gateway.combining.comparison import TOLERANCE
 from trimtab_gateway.commands.compare.differences import Differences
 from trimtab_gateway.commands.compare.verdict import (
     FALSE_VERDICT_RATE,
@@ -15,8 +16,6 @@ from trimtab_gateway.commands.compare.verdict import (
     summarise,
 )
 
-MAX_DIFFERENCE = 0.002
-"""Rounding in a float model stays below this. Quantisation to 8 bits with a scale for each batch exceeds it."""
 NOISE_FACTOR = 2
 """A difference up to this multiple of that between two requests alone cannot be blamed on combining."""
 MIN_GAIN = 1.1
@@ -50,9 +49,12 @@ class Advice:
         return "\n".join([*lines, f"{conclusion}: {self.reason}."])
 
 
-def advise(pairs: Sequence[Pair], differences: Differences, combined_requests: int) -> Advice:
+def advise(pairs: Sequence[Pair], differences: Differences, combined_requests: int, failed_checks: int = 0) -> Advice:
     """Return the advice, given the pairs of rounds that have ended."""
-    if combined_requests:
+    if failed_checks:
+        finding = "the gateway's checks have found that it changes the results"
+        objection = _object_to_noise(differences, TOLERANCE) or finding
+    elif combined_requests:
         objection = _object_to_results(differences) or _object_to_speed(pairs)
     else:
         objection = (
@@ -75,15 +77,21 @@ def _object_to_results(differences: Differences) -> str:
     """Return why the results speak against combining; empty if they do not."""
     if differences.largest is None:
         return "no request succeeded on both sides, so the results could not be compared"
-    if differences.largest <= MAX_DIFFERENCE:
+    if differences.largest <= TOLERANCE:
         return ""
+    change = f"it changes the results by more than rounding does ({TOLERANCE:g})"
+    return _object_to_noise(differences, differences.largest) or change
+
+
+def _object_to_noise(differences: Differences, difference: float) -> str:
+    """Return an objection if requests alone vary enough to explain a difference; otherwise empty."""
     alone = differences.largest_alone or 0.0
-    if differences.largest <= NOISE_FACTOR * alone:
-        return (
-            f"results differ by {alone:.2g} even without it, which hides its effect; "
-            "test one server at a time, with a deterministic model"
-        )
-    return f"it changes the results by more than rounding does ({MAX_DIFFERENCE:g})"
+    if difference > NOISE_FACTOR * alone:
+        return ""
+    return (
+        f"results differ by {alone:.2g} even without it, which hides its effect; "
+        "test one server at a time, with a deterministic model"
+    )
 
 
 def _object_to_speed(pairs: Sequence[Pair]) -> str:

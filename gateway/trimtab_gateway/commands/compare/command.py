@@ -127,7 +127,11 @@ async def _measure(
     finally:
         for warning in gateway.read_warnings():
             print_safe(f"gateway: {warning}", sys.stderr)
-        advice = advise(comparison.pairs, differences, gateway.combined_requests) if arguments.combine else None
+        advice = (
+            advise(comparison.pairs, differences, gateway.combined_requests, gateway.failed_checks)
+            if arguments.combine
+            else None
+        )
         print_safe(_format_results(arguments, plan, comparison.judge(), advice, is_complete=is_complete))
         sys.stdout.flush()
 
@@ -195,8 +199,8 @@ def _plan_file(arguments: argparse.Namespace) -> Plan:
     count = len(arguments.urls)
     lines = read_lines(arguments.requests)
     if arguments.combine:
-        full_batches = count * arguments.slots * (arguments.combine_limit or DEFAULT_COMBINE_LIMIT)
-        concurrency = arguments.concurrency or min(full_batches, MAX_DEFAULT_CONCURRENCY)
+        full_calls = count * arguments.slots * (arguments.combine_limit or DEFAULT_COMBINE_LIMIT)
+        concurrency = arguments.concurrency or min(full_calls, MAX_DEFAULT_CONCURRENCY)
         return plan_combining(lines, SystemRandom(), server_count=count, concurrency=concurrency)
     concurrency = arguments.concurrency or REQUESTS_PER_SERVER * count
     return plan_file(lines, SystemRandom(), server_count=count, concurrency=concurrency, repeat=arguments.repeat)

@@ -1,56 +1,14 @@
 """Measure how much a request's result changes when it is combined with others. This module is pure."""
 
-import base64
-import math
-import struct
 from collections.abc import Sequence
 from typing import Any
 
+from trimtab_gateway.combining.comparison import decode_embedding, measure_difference
+from trimtab_gateway.combining.response import find_outputs
 from trimtab_gateway.commands.compare.player import Request, Send
-from trimtab_gateway.commands.compare.responses import Result, look_up, parse_json
+from trimtab_gateway.commands.compare.responses import Result, parse_json
 from trimtab_gateway.profiles.combine_rules import CombineRule
 from trimtab_gateway.profiles.patterns import normalize
-
-MISMATCH = 1.0
-"""The difference between results with different labels or shapes."""
-MIN_NORM = 0.01
-"""Smaller results are compared as if they had this size, so that rounding near zero is no large difference."""
-
-
-def measure_difference(first: Any, second: Any) -> float:
-    """Return the largest distance between corresponding vectors or numbers in two results, relative to their size."""
-    if first == second:
-        return 0.0
-    if _is_number(first) and _is_number(second):
-        return _measure_vectors([first], [second])
-    if isinstance(first, dict) and isinstance(second, dict) and first.keys() == second.keys():
-        return max(measure_difference(first[key], second[key]) for key in first)
-    if isinstance(first, list) and isinstance(second, list) and len(first) == len(second):
-        if all(map(_is_number, first + second)):
-            return _measure_vectors(first, second)
-        return max(map(measure_difference, first, second, strict=False))
-    return MISMATCH
-
-
-def _is_number(value: Any) -> bool:
-    return type(value) in (int, float)
-
-
-def _measure_vectors(first: Sequence[float], second: Sequence[float]) -> float:
-    try:
-        difference = math.dist(first, second) / max(math.hypot(*first), math.hypot(*second), MIN_NORM)
-    except OverflowError:
-        return MISMATCH
-    return difference if math.isfinite(difference) else MISMATCH
-
-
-def _decode_embedding(output: Any) -> Any:
-    """Return an output of OpenAI's API with numbers in place of base64, which its SDKs ask for."""
-    try:
-        data = base64.b64decode(output["embedding"], validate=True)
-        return output | {"embedding": list(struct.unpack(f"<{len(data) // 4}f", data))}
-    except LookupError, TypeError, ValueError, struct.error:
-        return output
 
 
 class Differences:
@@ -113,7 +71,7 @@ class Differences:
         path = normalize(request.path)
         document = parse_json(body)
         for rule in self._rules:
-            outputs = look_up(document, rule.output_key)
-            if isinstance(outputs, list) and rule.matches(path):
-                return list(map(_decode_embedding, outputs))
+            outputs = find_outputs(document, rule)
+            if outputs is not None and rule.matches(path):
+                return list(map(decode_embedding, outputs))
         return None

@@ -132,7 +132,7 @@ def plan_combining(lines: Sequence[Line], random: Random, *, server_count: int, 
     requests = [replace(line.request, line=line.number) for line in sample]
     description = [f"Sending {len(requests)} of the file's {len(lines)} requests repeatedly, alone and combined."]
     if len({(line.request.path, repr(line.request.body)) for line in sample}) < 2:
-        raise ConfigError("--combine needs different requests, since copies of one cannot show how a batch affects it")
+        raise ConfigError("--combine needs different requests, since copies of one cannot show how a list affects it")
     return Plan(
         description=description,
         concurrency=concurrency,

@@ -20,6 +20,9 @@ HIDDEN_VARIABLES = ("TRIMTAB_", "OTEL_", "NOTIFY_SOCKET")
 """With these, it would use the Redis, files, trace collector or systemd unit of the user's real gateway."""
 _MAIN = "import sys; from trimtab_controller.cli import main; sys.exit(main())"
 _READY_LINE = re.compile(r"serving at (\S+)\n")
+_FAILED_CHECKS_LINE = re.compile(
+    r'^trimtab_gateway_server_combine_checks_total\{.*result="(?!equal).*\} (\S+)$', re.MULTILINE
+)
 _COMBINED_LINE = re.compile(r"^trimtab_gateway_server_batch_requests_sum\{.*\} (\S+)$", re.MULTILINE)
 
 
@@ -27,13 +30,14 @@ class PrivateGateway:
     """Starts `serve` with these arguments, and keeps its output in a folder.
 
     Attributes:
-        combined_requests: those that it had answered from a batch at the last `read_combined`.
+        combined_requests: those that it had answered from a combined call at the last `read_combined`.
+        failed_checks: its checks that had found a difference by then.
     """
 
     def __init__(self, arguments: list[str], folder: Path) -> None:
         self._banner = folder / "banner"
         self._log = folder / "log"
-        self.combined_requests = 0
+        self.combined_requests = self.failed_checks = 0
         environment = {name: value for name, value in os.environ.items() if not name.startswith(HIDDEN_VARIABLES)}
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
         command = [
@@ -72,14 +76,15 @@ class PrivateGateway:
         return self._log.read_text(errors="replace").splitlines()[:MAX_WARNINGS]
 
     async def read_combined(self, session: aiohttp.ClientSession) -> None:
-        """Update `combined_requests` from its metrics. Raise `TrimtabError` if they cannot be read."""
+        """Update its counts from its metrics. Raise `TrimtabError` if they cannot be read."""
         url = f"{await self.wait_for_url()}/metrics"
         try:
             async with session.get(url, raise_for_status=True) as response:
-                counts = _COMBINED_LINE.findall(await response.text())
+                page = await response.text()
         except (aiohttp.ClientError, OSError) as error:
             raise TrimtabError(f"cannot read the private gateway's metrics: {error}") from error
-        self.combined_requests = round(sum(map(float, counts)))
+        self.combined_requests = round(sum(map(float, _COMBINED_LINE.findall(page))))
+        self.failed_checks = round(sum(map(float, _FAILED_CHECKS_LINE.findall(page))))
 
     def close(self) -> None:
         """Stop it and its Envoy. After the second signal, it does not wait for responses."""

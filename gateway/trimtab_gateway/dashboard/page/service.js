@@ -23,6 +23,10 @@ function serviceTags({ role, prefix_aware: isPrefixAware, asleep }) {
   return tags.flatMap((tag) => [" ", h("span", { class: "tag soft" }, tag)]);
 }
 
+function obstacleLines({ combining_obstacles: obstacles = [] }) {
+  return obstacles.map((text) => h("p", { class: "obstacle soft" }, `${text[0].toUpperCase()}${text.slice(1)}.`));
+}
+
 function serviceView(service) {
   const { policy, requests } = service;
   const failedTitle = requests.failed.some((row) => row.job) ? "Failed requests and job attempts" : "Failed requests";
@@ -31,8 +35,9 @@ function serviceView(service) {
     h("p", { class: "models soft" }, modelsLine(service), label(service.prefill_policy && `Prefill service: ${service.prefill_policy}`)),
     bottleneckLine(service),
     notes(service.problems),
+    ...obstacleLines(service),
     h("section", { class: "panel figures", id: "figures" }, serversFigure(service.servers), sloFigures(service), requestFigures(service),
-      known(service.traffic.batch_size) ? figure("batch size", service.traffic.batch_size.toFixed(1), "combined requests") : null,
+      known(service.traffic.batch_size) ? figure("combined call", service.traffic.batch_size.toFixed(1), "requests on average") : null,
       service.swaps ? figure("model load time", seconds(service.swaps.load_seconds)) : null),
     jobFigures(service),
     charts(service),

@@ -30,4 +30,4 @@ combine: # these apply on any server, after its own
   - &mlflow { match: [POST /invocations], input: instances, output: predictions }
   - { <<: *mlflow, input: inputs }
   - { <<: *mlflow, input: dataframe_records }
-  - { <<: *mlflow, input: dataframe_split.data, unless: [dataframe_split.index] }
+  - { <<: *mlflow, input: dataframe_split.data, rowNumbers: dataframe_split.index }

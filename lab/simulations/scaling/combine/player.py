@@ -1,8 +1,10 @@
-"""Play a scene with the gateway's real `Batch` and `CallTimes`, and the real `decide()`."""
+"""Play a scene with the gateway's real `KindRecord` and `CallTimes`, and the real `decide()`."""
 
+from collections import defaultdict
 from dataclasses import replace
 from functools import cache, partial
 from itertools import islice
+from math import ceil
 from random import Random
 from typing import Any
 
@@ -11,16 +13,17 @@ from lab.simulations.scaling.peers.controller import TrimtabBehindGateway
 from lab.simulations.scaling.peers.fleet import Fleet, Pod
 from trimtab.contract import DEFAULT_COMBINE_LIMIT
 from trimtab_controller.model.snapshot import Known, ServiceSnapshot, known
-from trimtab_gateway.combining.batch import Batch
+from trimtab_gateway.combining.call import CombinedCall
 from trimtab_gateway.combining.part import Part, read_part
+from trimtab_gateway.combining.record import KindRecord
 from trimtab_gateway.profiles.combine_rules import CombineRule
-from trimtab_gateway.reporting.call_times import CallTimes
+from trimtab_gateway.reporting.call_times import CallTimes, CallTiming
 from trimtab_gateway.request.headers import Request
 
 WORD_BYTES = 6
 ENVELOPE_BYTES = 30
 RULE = CombineRule((), ("input",), "data", True, "", (), frozenset(), ())
-SEARCH_DEPTH = 128
+SEARCH_DEPTH = 512
 """How far into the queue a request looks for riders."""
 TIME_SIGMA = 0.15
 """The standard deviation of the logarithm of a call's time."""
@@ -33,9 +36,7 @@ def _request(words: int) -> Request:
 
 @cache
 def _part(words: int) -> Part:
-    part = read_part(_request(words), [RULE], b"", b'{"input": "%b"}' % (b"x" * WORD_BYTES * words))
-    assert part is not None
-    return part
+    return read_part(_request(words), [RULE], b"", b'{"input": "%b"}' % (b"x" * WORD_BYTES * words))
 
 
 class CombiningFleet(Fleet):
@@ -50,41 +51,68 @@ class CombiningFleet(Fleet):
         self._limit = limit
         self._noise = Random(f"{scene.scene.seed}:calls")
         self._call_times = CallTimes()
+        self._records = defaultdict[int, KindRecord](KindRecord)  # by the id of the pod
+        self._pods: dict[int, Pod] = {}  # keeps those ids unique
         self.riders = self.open_riders = 0
         self.shareable_seconds = self.response_seconds = 0.0
 
     def _dispatch(self) -> None:
         while self.waiting and (pod := next((pod for pod in self.ready if not pod.in_flight), None)):
             had_queue = len(self.waiting) > 1
-            members = self._take_batch()
-            seconds = self._unit_seconds * self._costs.of([member.words for member in members])
-            seconds *= self._noise.lognormvariate(0.0, TIME_SIGMA)
+            self._pods[id(pod)] = pod
+            record = self._records[id(pod)]
+            members, call = self._take_members(record)
+            seconds = self._run(members, call.padded_bytes, record)
+            timing = CallTiming(seconds)
+            if len(members) > 1:
+                seconds += self._check(members, call, record)
+                limits = record.learned_limits(self._limit, self.scene.profile.latency_slo_seconds)
+                timing = CallTiming(timing.seconds, limits.count_fitting(call.parts[0]))
             pod.in_flight = 1
             self.running += 1
             self.open_riders += len(members) - 1
-            self._schedule(self.at + seconds, partial(self._answer, pod, members, seconds, had_queue=had_queue))
+            self._schedule(self.at + seconds, partial(self._answer, pod, members, timing, had_queue=had_queue))
 
-    def _take_batch(self) -> list[Input]:
+    def _take_members(self, record: KindRecord) -> tuple[list[Input], CombinedCall]:
         members = [self.waiting.popleft()]
-        batch = Batch(_part(members[0].words), DEFAULT_COMBINE_LIMIT, self._limit)
+        first = _part(members[0].words)
+        call = CombinedCall(first, record.next_limits(first, self._limit, self.scene.profile.latency_slo_seconds))
         searched = islice(self.waiting, SEARCH_DEPTH)
         similar = ((other, _part(other.words)) for other in searched if other.key == members[0].key)
-        members += batch.choose(similar, self._limit)
+        members += call.choose(similar, ceil((self.open_riders + len(self.waiting)) / (self.running + 1)))
         for rider in members[1:]:
             self.waiting.remove(rider)
-        return members
+        return members, call
 
-    def _answer(self, pod: Pod, members: list[Input], seconds: float, *, had_queue: bool) -> None:
+    def _run(self, members: list[Input], padded_bytes: int, record: KindRecord) -> float:
+        """Return the time of one call, from which the gateway learns."""
+        seconds = self._unit_seconds * self._costs.of([member.words for member in members])
+        seconds *= self._noise.lognormvariate(0.0, TIME_SIGMA)
+        if len(members) > 1:
+            record.record_call()
+            record.cost.record(padded_bytes, seconds)
+        elif self._limit > 1 and not members[0].key:
+            record.record_alone(_part(members[0].words), self.at, self.at + seconds, succeeded=True)
+        return seconds
+
+    def _check(self, members: list[Input], call: CombinedCall, record: KindRecord) -> float:
+        """Return the time of the members that are also sent alone."""
+        outputs = [member.at for member in members]
+        positions = record.checks.select(call, call.parts, outputs)
+        record.checks.record_success(call, outputs, len(positions))
+        return sum(self._run([members[each]], call.parts[each].padded_bytes, record) for each in positions)
+
+    def _answer(self, pod: Pod, members: list[Input], timing: CallTiming, *, had_queue: bool) -> None:
         pod.in_flight = 0
         self.running -= 1
         self.open_riders -= len(members) - 1
         if pod in self.stopping:
             self.stopping.remove(pod)
         self.completed += len(members)
-        self.completed_seconds += seconds
+        self.completed_seconds += timing.seconds
         self.riders += len(members) - 1
         leader = _request(members[0].words)
-        self.shareable_seconds += self._call_times.record(leader, len(members), seconds, had_queue=had_queue)
+        self.shareable_seconds += self._call_times.record(leader, len(members), timing, had_queue=had_queue)
         for member in members:
             self.response_seconds += self.at - member.at
             self.on_time += self.at - member.at <= self.scene.profile.latency_slo_seconds

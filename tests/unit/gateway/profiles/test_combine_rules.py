@@ -1,9 +1,11 @@
 """Which requests a service's profiles allow to be combined."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from trimtab_common.errors import ConfigError
-from trimtab_gateway.combining.part import read_part
+from trimtab_gateway.combining.part import Uncombinable, read_part
 from trimtab_gateway.pool.routes import ServiceRoutes
 from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.profiles.files import load_profiles
@@ -88,7 +90,7 @@ def test_a_profile_can_say_that_its_server_batches(extend):
     [
         ("match: GET /a, input: a, output: b", "only POST"),
         ("match: /a, input: a., output: b", "input"),
-        ("match: /a, input: a", "output"),
+        ("match: /a, output: b", "input"),
         ("match: /a, input: a, output: b, shared: b", "holds the outputs"),
         ("match: /a, input: a, output: b, usage: b", "holds the outputs"),
     ],
@@ -110,4 +112,13 @@ def test_a_request_with_its_routes_state_field_goes_alone(body, is_combined):
     routes = ServiceRoutes(shipped_profiles())
     routes.set_profiles([shipped_profiles()["kserve"]], is_llm=False)
     request = Request({":method": "POST", ":path": "/v1/models/m:predict"}, has_body=True)
-    assert bool(read_part(request, routes.combine_rules(request), b"", body)) == is_combined
+    with nullcontext() if is_combined else pytest.raises(Uncombinable, match="stateField"):
+        assert read_part(request, routes.combine_rules(request), b"", body).inputs
+
+
+def test_a_rule_without_an_output_is_for_a_bare_list_and_unless_keeps_a_request_alone(extend):
+    (rule, *_) = extend("combine: [{match: /a, input: a, unless: b}]").http.combine_rules
+    request = Request({":method": "POST", ":path": "/a"}, has_body=True)
+    assert read_part(request, [rule], b"", b'{"a": [1]}').kind.rule.output_key == ""
+    with pytest.raises(Uncombinable, match="unless"):
+        read_part(request, [rule], b"", b'{"a": [1], "b": 2}')

@@ -1,4 +1,4 @@
-"""Who holds a slot while requests are combined, and how soon it is refilled."""
+"""Who holds a slot while requests are combined, which members are checked, and what the gateway says."""
 
 import asyncio
 import json
@@ -8,32 +8,59 @@ import pytest
 from support.played_envoy import PlayedEnvoy
 
 from lab.clock import VirtualEventLoop
-from trimtab_gateway.pool.client import Response
+from trimtab.contract import GatewaySettings
+from trimtab_gateway.envoy.call_socket import NoListener
+from trimtab_gateway.pool.client import TIMED_OUT, NoAnswer, Response
+from trimtab_gateway.scheduling.metrics import metrics_of
 
 EMBED = "POST /v1/embeddings"
 
 
+def answer(outputs, **fields):
+    return Response(200, {}, json.dumps({"data": [{"embedding": each} for each in outputs]}).encode(), **fields)
+
+
 class Scene:
-    """A service with one slot on each server, whose batches take a second and return `status`."""
+    """A service with one slot on each server. A call takes `seconds(texts)`, and a list returns `respond(texts)`."""
 
-    def __init__(self, envoy, servers=(1,), status=200):
+    def __init__(self, envoy, servers=(1,), respond=answer, **settings):
         self.envoy = envoy
-        self.batches = []
-        self._status = status
-        envoy.pools.shared.sees_whole_requests = True
-        envoy.pools.shared.send_batch = self._send
-        self.service = envoy.add(servers=servers, slots=1, combine=True)
+        self.calls = []
+        self.checks = []
+        self.timeouts = []
+        self.respond = respond
+        self.respond_alone = answer
+        self.seconds = lambda _: 1.0
+        envoy.pools.shared.call_sender = self._send
+        self.service = envoy.add(servers=servers, settings=GatewaySettings(slots=1, combine=True, **settings))
 
-    async def _send(self, _upstream, _method, _target, *, body, **_):
+    async def _send(self, _server, _target, _headers, body, timeout_seconds):
         texts = json.loads(body)["input"]
-        self.batches.append(texts)
-        await asyncio.sleep(1)
-        return Response(self._status, {}, json.dumps({"data": [{"embedding": text} for text in texts]}).encode())
+        is_check = isinstance(texts, str)
+        (self.checks if is_check else self.calls).append(texts)
+        self.timeouts.append(timeout_seconds)
+        texts = [texts] if is_check else texts
+        await asyncio.sleep(min(self.seconds(texts), timeout_seconds))
+        if self.seconds(texts) > timeout_seconds:
+            raise NoAnswer(TIMED_OUT)
+        return self.respond_alone(texts) if is_check else self.respond(texts)
 
-    async def start(self, *texts):
+    @property
+    def sizes(self):
+        return list(map(len, self.calls))
+
+    @property
+    def problems(self):
+        return " ".join(each for each in self.service.describe()[1] if "ranking" not in each)
+
+    @property
+    def metrics(self):
+        return metrics_of(self.service.pool.servers[0])
+
+    async def start(self, *texts, fields=lambda _: {}, headers=lambda _: {}):
         exchanges = []
         for text in texts:
-            exchanges.append(self.envoy.start(EMBED, {"input": text}))
+            exchanges.append(self.envoy.start(EMBED, {"input": text} | fields(text), **headers(text)))
             await asyncio.sleep(0.001)
         await self.admit()
         return exchanges
@@ -41,6 +68,25 @@ class Scene:
     async def admit(self, seconds=0.1):
         self.envoy.admit()
         await asyncio.sleep(seconds)
+
+    async def serve(self, count, status=200, **options):
+        """Answer this many simultaneous requests, and return how many got a share. No share may be wrong."""
+        texts = [f"text {number:04}" for number in range(count)]
+        waiting = dict(zip(await self.start(*texts, **options), texts, strict=True))
+        shares = 0
+        ends_at = self.envoy.clock.monotonic() + 10 * count
+        while waiting:
+            assert self.envoy.clock.monotonic() < ends_at, [each.error for each in waiting]
+            for exchange in [each for each in waiting if each.server or each.answers]:
+                text = waiting.pop(exchange)
+                if exchange.answers:
+                    assert exchange.answers == [{"data": [{"embedding": text}]}]
+                    shares += 1
+                else:
+                    await asyncio.sleep(self.seconds([text]))
+                    exchange.respond({}, status).end()
+            await self.admit(0.5)
+        return shares
 
 
 @pytest.fixture
@@ -52,24 +98,39 @@ def run(clock):
     return run
 
 
-def test_a_batch_keeps_its_slot_and_answers_the_others_when_its_leader_leaves(run):
+def test_a_call_keeps_its_slot_and_answers_the_others_when_its_leader_leaves(run):
     async def scenario(envoy):
         scene = Scene(envoy)
         leader, gone, rider = await scene.start("a", "b", "c")
         leader.end()
         gone.end()
         (late,) = await scene.start("d")
-        assert (scene.batches, late.server) == ([["a", "b", "c"]], None)
-        await asyncio.sleep(1)
+        assert (scene.sizes, late.server) == ([3], None)
+        await asyncio.sleep(4)
         await scene.admit()
         assert (rider.answers, late.server) == ([{"data": [{"embedding": "c"}]}], 1)
 
     run(scenario)
 
 
-def test_the_members_of_a_failed_batch_go_alone_in_their_old_order(run):
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0)], ids=["the leader first", "the leader last"])
+def test_a_call_that_hangs_ends_when_its_last_member_leaves(run, order):
     async def scenario(envoy):
-        scene = Scene(envoy, status=500)
+        scene = Scene(envoy)
+        scene.seconds = lambda _: 3000
+        exchanges = await scene.start("a", "b", "c")
+        for position in order:
+            exchanges[position].end()
+        await asyncio.sleep(1)
+        later, _ = await scene.start("d", "e")
+        assert (later.server, scene.sizes) == (1, [3])  # alone, in case it is lists that hang
+
+    run(scenario)
+
+
+def test_the_members_of_a_failed_call_go_alone_in_their_old_order(run):
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=lambda _: Response(500, {}, b""))
         exchanges = await scene.start("a", "b", "c")
         exchanges += await scene.start("d")
         await asyncio.sleep(1)
@@ -77,45 +138,197 @@ def test_the_members_of_a_failed_batch_go_alone_in_their_old_order(run):
             await scene.admit()
             assert [bool(each.server) for each in exchanges] == [index <= position for index in range(4)]
             exchange.respond({}).end()
-        assert len(scene.batches) == 1
+        assert len(scene.calls) == 1
         assert not any(scene.service.scheduler.metrics.failures.values())
         assert not scene.service.hold_queue.ledger.held_by_server
 
     run(scenario)
 
 
-@pytest.mark.parametrize(("status", "next_size"), [(400, 2), (401, 4)], ids=["a refused list", "a wrong key"])
-def test_only_a_fault_of_the_batch_lowers_the_limit(run, status, next_size):
+@pytest.mark.parametrize(("alone", "is_blamed"), [(200, True), (400, False), (500, False)])
+def test_a_failure_counts_only_if_a_member_then_succeeds_alone(run, alone, is_blamed):
     async def scenario(envoy):
-        scene = Scene(envoy, status=status)
-        exchanges = await scene.start(*"abcd")
-        await asyncio.sleep(1)
-        for exchange in exchanges:
-            await scene.admit()
-            exchange.respond({}).end()
-        await scene.start(*"efgh")
-        assert list(map(len, scene.batches)) == [4, next_size]
-        await asyncio.sleep(1)
+        scene = Scene(envoy, respond=lambda _: Response(500, {}, b""))
+        await scene.serve(3, alone)
+        assert ("alone: status 500" in scene.problems) is is_blamed
+        scene.respond = answer
+        await scene.serve(3)
+        assert scene.sizes[:2] == [3, 2 if is_blamed else 3]
 
     run(scenario)
 
 
-def test_servers_that_are_free_together_share_the_waiting_requests(run):
+@pytest.mark.parametrize(
+    "other",
+    [{"headers": lambda _: {"x_trimtab_tenant": "other"}}, {"fields": lambda _: {"model": "other"}}],
+    ids=["tenant", "model"],
+)
+def test_the_failures_of_one_kind_limit_no_other(run, other):
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=lambda _: Response(500, {}, b""))
+        await scene.serve(12, **other)
+        scene.respond = answer
+        assert await scene.serve(3) == 3
+
+    run(scenario)
+
+
+def test_no_member_of_the_first_calls_is_answered_before_all_are_checked(run):
+    async def scenario(envoy):
+        scene = Scene(envoy)
+        exchanges = await scene.start("a", "b", "c")
+        await asyncio.sleep(3.5)
+        assert (sorted(scene.checks), [each.answers for each in exchanges]) == (["a", "b", "c"], [[]] * 3)
+        await asyncio.sleep(1)
+        assert all(each.answers for each in exchanges)
+        assert scene.metrics.checks == {"equal": 3}
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("respond", "alone", "verdict", "words"),
+    [
+        pytest.param(lambda texts: answer(texts[::-1]), answer, "reordered", "in another order", id="order"),
+        pytest.param(lambda texts: answer(map(str.upper, texts)), answer, "changed", "changes its results", id="value"),
+        pytest.param(answer, lambda texts: answer(texts * 2), "changed", "changes its results", id="shape"),
+        pytest.param(answer, lambda _: Response(422, {}, b""), "refused", "refuses alone", id="validation"),
+    ],
+)
+def test_after_a_difference_the_kind_goes_alone_until_a_later_check_passes(run, respond, alone, verdict, words):
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=respond)
+        scene.respond_alone = alone
+        assert await scene.serve(6) == 0
+        assert (scene.sizes, scene.metrics.checks[verdict]) == ([3], 1)
+        assert words in scene.problems
+        scene.respond = scene.respond_alone = answer
+        await asyncio.sleep(10)
+        assert (await scene.serve(6), scene.problems) == (6, "")
+
+    run(scenario)
+
+
+def test_a_check_without_a_result_answers_nobody_and_is_no_difference(run):
+    async def scenario(envoy):
+        scene = Scene(envoy)
+        scene.respond_alone = lambda _: Response(500, {}, b"")
+        assert (await scene.serve(3), scene.problems, scene.metrics.checks) == (0, "", {})
+
+    run(scenario)
+
+
+def test_a_difference_in_one_slot_discards_the_call_in_another(run):
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=lambda texts: answer(texts[::-1] if "text 0000" in texts else texts))
+        envoy.set_servers(scene.service, "http", (1,), settings=GatewaySettings(slots=2, combine=True))
+        assert (await scene.serve(6), scene.sizes) == (0, [3, 3])
+
+    run(scenario)
+
+
+def test_calls_grow_on_a_server_whose_time_is_fixed_up_to_the_stated_limit(run):
+    async def scenario(envoy):
+        scene = Scene(envoy, combine_limit=40)
+        await scene.serve(98)
+        assert scene.sizes == [3, 3, 12, 40, 40]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("setting", ["response_seconds", "timeout_seconds"])
+def test_a_call_stays_within_half_of_a_stated_time(run, setting):
+    async def scenario(envoy):
+        scene = Scene(envoy, **{setting: 4.1})
+        scene.seconds = lambda texts: 1.0 + 0.1 * len(texts)
+        await scene.serve(40)
+        assert max(scene.sizes) == 10
+        assert (max(scene.timeouts) == 4.1) is (setting == "timeout_seconds")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_truncated", [False, True], ids=["large", "too large"])
+def test_the_size_of_a_response_bounds_the_next_call_and_is_no_failure(run, is_truncated):
+    def respond(texts):
+        if is_truncated:
+            return answer(texts, is_truncated=len(texts) > 8)
+        return Response(200, {}, answer(texts).body.ljust(len(texts) * 800_000))
+
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=respond)
+        await scene.serve(22)
+        assert scene.sizes[2:4] == ([12, 4] if is_truncated else [4, 4])
+        assert (scene.problems, scene.metrics.failed_combined_calls) == ("", 0)
+
+    run(scenario)
+
+
+def test_a_call_leaves_the_other_slots_their_share_of_the_waiting_requests(run):
     async def scenario(envoy):
         scene = Scene(envoy, servers=(1, 2))
-        await scene.start(*"abcdefgh")
-        assert list(map(len, scene.batches)) == [4, 4]
-        await asyncio.sleep(1)
+        await scene.start(*"abcd")
+        assert scene.sizes == [2, 2]
+        await asyncio.sleep(4)
 
     run(scenario)
 
 
-def test_a_lone_request_waits_for_no_batch(run):
+def test_a_lone_request_waits_for_no_call(run):
     async def scenario(envoy):
         scene = Scene(envoy)
         exchange = envoy.start(EMBED, {"input": "a"})
         envoy.admit()
-        assert (exchange.server, scene.batches) == (1, [])
+        assert (exchange.server, scene.calls) == (1, [])
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        pytest.param({"headers": lambda text: {"x_edge": text}}, "header 'x-edge' differs", id="header"),
+        pytest.param({"fields": lambda text: {"user": text}}, "field 'user' differs", id="field"),
+        pytest.param({"fields": lambda _: {"input": [1, 2]}}, "are tokens", id="rule"),
+        pytest.param({"headers": lambda _: {"x_session_id": "one"}}, "belong to a session", id="session"),
+    ],
+)
+def test_the_log_and_the_dashboard_name_what_keeps_waiting_requests_apart(run, caplog, options, reason):
+    async def scenario(envoy):
+        scene = Scene(envoy, sticky="cookie" if "session" in reason else None)
+        await scene.serve(3, **options)
+        assert not scene.service.combiner.list_obstacles()
+        await scene.serve(12, **options)
+        assert not scene.calls
+        (obstacle,) = scene.service.combiner.list_obstacles()
+        assert reason in obstacle
+        assert caplog.text.count(reason) == 1
+        assert "text 0" not in caplog.text
+        await asyncio.sleep(301)
+        assert not scene.service.combiner.list_obstacles()
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("step", "sizes"), [("run", [2]), ("run 127.0.0.2:8000", [])], ids=["new", "retried"])
+def test_a_retried_job_goes_alone(run, step, sizes):
+    async def scenario(envoy):
+        scene = Scene(envoy)
+        envoy.pools.shared.jobs = object()
+        await scene.serve(2, headers=lambda _: {"x_trimtab_job": step})
+        assert scene.sizes == sizes
+
+    run(scenario)
+
+
+def test_without_envoys_socket_requests_go_alone_and_the_status_says_why(run):
+    def refuse(_):
+        raise NoListener("Envoy does not listen")
+
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=refuse)
+        assert await scene.serve(3) == 0
+        assert "because Envoy does not listen" in scene.problems
 
     run(scenario)
 

@@ -40,7 +40,7 @@ def current_cpu_target(view: HpaView | None) -> int | None:
     return None if view is None else view.spec.target("cpu")
 
 
-def why_cpu_target_prevents_batches(view: ServiceView) -> Reason | None:
+def why_cpu_target_prevents_combining(view: ServiceView) -> Reason | None:
     """Return a reason if requests are combined, and the policy or the user's own autoscaler has a CPU target."""
     spec = view.policy.spec
     if not spec.combines_requests or spec.scaling is None:

@@ -34,7 +34,7 @@ def list_holds(
     holds = (  # whether it applies, its field, and its reason
         (True, HPA, deadline_miss_reason(demand.due_jobs_floor, rules.max.ceiling)),
         (True, HPA, preconditions.schedule_override(rules, view.hpa)),
-        (True, cpu_target.FIELD, cpu_target.why_cpu_target_prevents_batches(view)),
+        (True, cpu_target.FIELD, cpu_target.why_cpu_target_prevents_combining(view)),
         (follows_targets, REPLICAS, explain_surplus(view, load, rules, assessment.signals, demand)),
         (is_adjusted and counts_low_priority, HPA, Code.ScalesOnLowPriority()),
         (is_adjusted and lacks_demand, HPA, Code.MissingData(what=demand.missing)),

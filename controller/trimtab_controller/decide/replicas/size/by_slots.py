@@ -10,7 +10,7 @@ from dataclasses import replace
 from math import ceil, sqrt
 from typing import NamedTuple
 
-from trimtab_controller.decide.replicas.measure.batches import MEAN_SLO_SHARE, batches_of, recent_batches
+from trimtab_controller.decide.replicas.measure.combined_calls import MEAN_SLO_SHARE, calls_of, recent_calls
 from trimtab_controller.decide.replicas.measure.gateway_traffic import missing_traffic
 from trimtab_controller.decide.replicas.measure.load import Load
 from trimtab_controller.decide.replicas.measure.open_work import OpenWork, count_open_work
@@ -103,14 +103,14 @@ def size_fleet(view: ServiceView, state: SlotsState, warm_up_seconds: float) -> 
     )
 
 
-def _slack(view: ServiceView, seconds: float, batch_size: float) -> float:
-    """Return the wait to plan for, in request durations. A member of a batch takes as long as all of it."""
+def _slack(view: ServiceView, seconds: float, call_size: float) -> float:
+    """Return the wait to plan for, in request durations. A member of a combined call takes as long as all of it."""
     slo = view.policy.spec.slo
     is_binding = slo.sets_latency_target and seconds < slo.latency
-    # A backlog forms longer batches than the target allows, but they end with it.
-    batch_durations = min(SLOW_REQUEST_FACTOR * batch_size, MEAN_SLO_SHARE * slo.latency / seconds)
+    # A backlog forms longer calls than the target allows, but they end with it.
+    call_durations = min(SLOW_REQUEST_FACTOR * call_size, MEAN_SLO_SHARE * slo.latency / seconds)
     return max(
-        slo.latency / seconds - max(batch_durations, SLOW_REQUEST_FACTOR), MIN_SLACK if is_binding else DEFAULT_SLACK
+        slo.latency / seconds - max(call_durations, SLOW_REQUEST_FACTOR), MIN_SLACK if is_binding else DEFAULT_SLACK
     )
 
 
@@ -118,9 +118,9 @@ def _size_for_load(view: ServiceView, state: SlotsState, work: OpenWork, warm_up
     """Size a fleet whose request duration is known. It grows only if it would without the noise in its load."""
     slo = view.policy.spec.slo
     slots = units_per_replica(state)
-    batches = recent_batches(slo, state)
-    seconds = unit_seconds(state) * batches.time_share
-    slack = _slack(view, seconds, batches.size)
+    calls = recent_calls(slo, state)
+    seconds = unit_seconds(state) * calls.time_share
+    slack = _slack(view, seconds, calls.size)
     waiting = 0.0 if work.is_blocked else work.waiting
     at_once = ceil((work.running + work.waiting + work.in_servers) / slots)
     arrivals, span_seconds = steady_arrivals(state.spans)
@@ -168,7 +168,7 @@ def _without_noise(view: ServiceView, state: SlotsState, load_slots: float, arri
     """Return the last half hour's mean load if chance explains the rise above it, and otherwise the load."""
     history = state.spans[-1]
     mean_slots = _own_share(view) * history.slot_seconds / history.seconds
-    mean_slots *= batches_of(view.policy.spec.slo, history).time_share
+    mean_slots *= calls_of(view.policy.spec.slo, history).time_share
     # Fewer arrivals mean a sudden change or rare requests, and neither can wait for more evidence.
     standard_error = load_slots / sqrt(max(arrivals, ENOUGH_ARRIVALS))
     is_noise = 0.0 < load_slots - mean_slots < NOISE_DEVIATIONS * standard_error
@@ -236,7 +236,7 @@ def _proven_replicas(view: ServiceView, state: SlotsState, arrival_rps: float) -
     if not arrival_rps:
         return 0
     factor = 1.0 if is_contended(state) else UNPROVEN_THROUGHPUT
-    seconds = state.speed.request_seconds * recent_batches(view.policy.spec.slo, state).time_share
+    seconds = state.speed.request_seconds * recent_calls(view.policy.spec.slo, state).time_share
     return ceil(arrival_rps / max(factor * state.speed.peak_rps, 1.0 / seconds))
 
 

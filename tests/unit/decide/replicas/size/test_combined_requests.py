@@ -10,7 +10,7 @@ from trimtab_common.policy.presets import load_preset
 from trimtab_common.signals import Signal
 from trimtab_common.traffic_report import KEY_TTL_SECONDS, Activity, GatewayReport, ServerReport
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.measure.batches import batches_of
+from trimtab_controller.decide.replicas.measure.combined_calls import calls_of
 from trimtab_controller.decide.replicas.measure.traffic_history import span_of
 from trimtab_controller.model.plan import SlotCalculation
 from trimtab_controller.model.reason import Code
@@ -25,7 +25,7 @@ from trimtab_controller.observe.traffic import parse_traffic
 REPLICAS = 10
 SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": 40}
 SECOND = TrafficCounts(1.0, 400, 400, busy_seconds=10.0, riders=300, shareable_seconds=6.0, response_seconds=50.0)
-"""Ten busy servers, with batches of four that take 0.1 s."""
+"""Ten busy servers, with calls of four that take 0.1 s."""
 
 
 def combining(*, combine=True, latency="1s", **scaling):
@@ -63,28 +63,28 @@ def steady_plan(counts=SECOND, *, server_rps=10.0, waiting=0, ticks=8, new_rider
         pytest.param({"late": 11}, 1.0, id="late requests use half of the budget"),
         pytest.param({"refused": 11}, 1.0, id="refusals too"),
         pytest.param({"shareable_seconds": 0.0}, 1.0, id="no gain from lists"),
-        pytest.param({"riders": 0}, 1.0, id="no batches"),
+        pytest.param({"riders": 0}, 1.0, id="no calls"),
     ],
 )
-def test_batches_are_expected_to_grow_as_far_as_the_slo_allows(changes, time_share):
-    assert batches_of(combining().spec.slo, replace(SECOND, **changes)).time_share == pytest.approx(time_share)
+def test_calls_are_expected_to_grow_as_far_as_the_slo_allows(changes, time_share):
+    assert calls_of(combining().spec.slo, replace(SECOND, **changes)).time_share == pytest.approx(time_share)
 
 
-def test_a_fleet_that_is_always_busy_shrinks_if_larger_batches_save_time():
+def test_a_fleet_that_is_always_busy_shrinks_if_larger_calls_save_time():
     assert steady_plan(waiting=4).hpa.after.min_replicas < REPLICAS
     assert steady_plan(waiting=4).desired_replicas <= 7
     assert steady_plan(replace(SECOND, shareable_seconds=0.0)).desired_replicas > REPLICAS
 
 
-def test_the_time_of_a_whole_batch_leaves_less_time_to_wait():
+def test_the_time_of_a_whole_call_leaves_less_time_to_wait():
     no_gain = replace(SECOND, shareable_seconds=0.0)
-    smaller_batches = replace(no_gain, riders=1)
-    with_batches = steady_plan(no_gain, latency="90ms").demand.replicas
-    assert with_batches > steady_plan(smaller_batches, latency="90ms").demand.replicas
-    assert with_batches == steady_plan(replace(no_gain, riders=390), server_rps=1.0, latency="90ms").demand.replicas
+    smaller_calls = replace(no_gain, riders=1)
+    with_calls = steady_plan(no_gain, latency="90ms").demand.replicas
+    assert with_calls > steady_plan(smaller_calls, latency="90ms").demand.replicas
+    assert with_calls == steady_plan(replace(no_gain, riders=390), server_rps=1.0, latency="90ms").demand.replicas
 
 
-def test_members_of_running_batches_have_arrived_but_show_no_duration_yet():
+def test_members_of_running_calls_have_arrived_but_show_no_duration_yet():
     demand = steady_plan(replace(SECOND, shareable_seconds=0.0), new_riders=100, busy_factor=1.25).demand
     assert (demand.arriving, demand.request_seconds) == pytest.approx((500.0, 0.02))
 
@@ -109,11 +109,11 @@ def test_a_gateway_that_combines_adds_to_one_that_does_not():
     assert (traffic.running, traffic.open_requests, traffic.rider_rps, traffic.missing) == (2, 5, 30.0, "")
 
 
-def test_a_server_that_gets_larger_batches_does_not_rank_as_slow():
-    servers = [instance("batches", rate=5.0, latency=0.2), instance("singles", rate=10.0, latency=0.1)]
+def test_a_server_that_gets_larger_calls_does_not_rank_as_slow():
+    servers = [instance("calls", rate=5.0, latency=0.2), instance("singles", rate=10.0, latency=0.1)]
     servers = with_riders(servers, {servers[0].endpoint: Activity(riders=15.0)})
     plan, _ = decide(combining(), snapshot(servers), PolicyState())
-    assert plan.breakdown.capacity["batches"] > plan.breakdown.capacity["singles"]
+    assert plan.breakdown.capacity["calls"] > plan.breakdown.capacity["singles"]
 
 
 def test_the_rates_and_ratios_of_a_server_count_members():
@@ -124,7 +124,7 @@ def test_the_rates_and_ratios_of_a_server_count_members():
 
 
 @pytest.mark.parametrize("combine", [False, True])
-def test_a_servers_counter_of_arrivals_is_not_read_where_it_counts_batches(combine):
+def test_a_servers_counter_of_arrivals_is_not_read_where_it_counts_calls(combine):
     queries = signal_queries_for(combining(combine=combine), load_preset("fastapi"))
     assert any(query.measurement is Signal.ARRIVED for query in queries) != combine
 

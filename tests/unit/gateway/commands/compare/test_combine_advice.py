@@ -9,8 +9,9 @@ import pytest
 from support.refusing import refusing_socket
 
 from trimtab_controller.cli import main
+from trimtab_gateway.combining.comparison import measure_difference
 from trimtab_gateway.commands.compare.combining import advise
-from trimtab_gateway.commands.compare.differences import Differences, measure_difference
+from trimtab_gateway.commands.compare.differences import Differences
 from trimtab_gateway.commands.compare.player import Request
 from trimtab_gateway.commands.compare.responses import Result
 from trimtab_gateway.commands.compare.verdict import Pair, Round
@@ -22,7 +23,7 @@ from trimtab_gateway.profiles.catalog import shipped_profiles
     [
         pytest.param([[1, 0]], [[1.0, 0.0]], 0, id="equal"),
         pytest.param([[0.6, 0.8]], [[0.8, 0.6]], 0.08**0.5, id="unit vectors"),
-        pytest.param([1000.0], [1001.0], 1 / 1001, id="large numbers"),
+        pytest.param([1000.5], [1001.5], 1 / 1001.5, id="large numbers"),
         pytest.param([1e-9], [-1e-9], 2e-7, id="near zero"),
         pytest.param([{"at": 900, "score": 0.5}], [{"at": 900, "score": 0.4}], 0.2, id="beside a large field"),
         pytest.param(["cat"], ["dog"], 1, id="label"),
@@ -57,7 +58,7 @@ def encoded(*numbers):
     return base64.b64encode(struct.pack(f"<{len(numbers)}f", *numbers)).decode()
 
 
-EQUAL = [(False, [1, 0]), (True, [1, 0])]
+EQUAL = [(False, [1.0, 0.0]), (True, [1.0, 0.0])]
 
 
 @pytest.mark.parametrize(
@@ -65,7 +66,8 @@ EQUAL = [(False, [1, 0]), (True, [1, 0])]
     [
         pytest.param(EQUAL, pairs_of(), 9, "Turn --combine on", id="equal"),
         pytest.param([(False, encoded(1, 0)), (True, encoded(1, 1e-4))], pairs_of(), 9, "Turn", id="base64"),
-        pytest.param([(True, [1, 0.1]), (False, [1, 0])], pairs_of(), 9, "off: it changes", id="changed"),
+        pytest.param([(True, [1, 0.01]), (False, [1.0, 0.0])], pairs_of(), 9, "Turn", id="bfloat16"),
+        pytest.param([(True, [1, 0.1]), (False, [1.0, 0.0])], pairs_of(), 9, "off: it changes", id="changed"),
         pytest.param([*EQUAL, (False, [1, 0.1]), (True, [1, 0.1])], pairs_of(), 9, "even without", id="random model"),
         pytest.param(EQUAL, pairs_of(), 0, "off: no request was combined", id="none combined"),
         pytest.param(EQUAL[1:], pairs_of(), 9, "could not be compared", id="none compared"),
@@ -78,6 +80,13 @@ EQUAL = [(False, [1, 0]), (True, [1, 0])]
 )
 def test_combining_is_advised_only_if_it_is_faster_with_equal_results(rounds, pairs, combined, conclusion):
     assert conclusion in advise(pairs, differences_of(*rounds), combined).describe().splitlines()[-1]
+
+
+@pytest.mark.parametrize("combined", [0, 9])
+def test_a_failed_check_of_the_gateway_speaks_against_combining(combined):
+    advice = advise(pairs_of(), differences_of(*EQUAL), combined, failed_checks=1)
+    assert not advice.recommended
+    assert "changes the results" in advice.reason
 
 
 def test_the_report_has_the_gain_and_the_line_with_the_largest_difference():

@@ -1,4 +1,4 @@
-"""The meter counts the members of a batch as requests, and its time once."""
+"""The meter counts the members of a call as requests, and its time once."""
 
 from dataclasses import replace
 
@@ -6,6 +6,7 @@ import pytest
 from support.played_envoy import PlayedEnvoy
 
 from trimtab.contract import GatewaySettings
+from trimtab_gateway.reporting.call_times import CallTiming
 from trimtab_gateway.request.headers import Request
 
 REQUEST = Request({":method": "POST", ":path": "/v1/embeddings"}, has_body=True)
@@ -29,14 +30,14 @@ class Gateway:
         self.assignment = self.service.scheduler.assign(request, {})
         self.meter.record_start(leader, request, self.assignment)
         if riders:
-            self.meter.record_batch_start(leader, riders)
+            self.meter.record_call_start(leader, riders)
 
     def answer(self, leader, riders="", *, seconds=2.0, status=200):
         self.clock.advance(seconds)
         self.assignment.on_response(status, "", 1)
         self.assignment.finish()
         if riders:
-            self.meter.record_batch_end(leader, riders, succeeded=status == 200)
+            self.meter.record_call_end(leader, riders, CallTiming(seconds, 1 + len(riders)) if status == 200 else None)
 
     def end(self, keys):
         for key in keys:
@@ -98,3 +99,13 @@ def test_calls_that_go_alone_despite_a_queue_lower_the_shareable_time(gateway):
 
     shareable_seconds(has_queue=False)
     assert shareable_seconds(has_queue=False) > 1.2 * shareable_seconds(has_queue=True) > 0.0
+
+
+def test_the_checks_of_a_call_are_busy_time_but_no_part_of_its_requests_duration(gateway):
+    gateway.arrive("ab")
+    gateway.start("a", "b")
+    gateway.clock.advance(3.0)
+    gateway.answer("a", "b", seconds=1.0)
+    gateway.end("ab")
+    _, counts = gateway.report()
+    assert (counts["completed_seconds"], counts["busy_seconds"]) == (1.0, 4.0)

@@ -1,37 +1,24 @@
-"""Which requests share a batch, how its response is divided, and how a server's failures limit it."""
+"""Which requests share a combined call, and how its response is divided."""
 
 import json
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.combining import EMBEDDINGS, MLFLOW, call_of, part
 from support.decide.tables import table
 from support.hop_by_hop import HOP_BY_HOP
 
-from trimtab_gateway.combining.batch import Batch, Indivisible
-from trimtab_gateway.combining.headers import merge_equal, select_returned
-from trimtab_gateway.combining.limits import BatchLimit
-from trimtab_gateway.combining.part import build_body, read_part
-from trimtab_gateway.profiles.catalog import shipped_profiles
-from trimtab_gateway.request.headers import Request
+from trimtab_gateway.combining.call import CombinedCall, Limits
+from trimtab_gateway.combining.headers import NOBODYS_ADDRESS, merge_equal, select_returned
+from trimtab_gateway.combining.part import Uncombinable, build_body
+from trimtab_gateway.combining.response import Indivisible, Outputs
 
-EMBEDDINGS = "/v1/embeddings"
-MLFLOW = "/invocations"
+LIMITS = Limits(inputs=32, padded_bytes=4096, padding_bytes=120)
 
 
-def part(body, path=EMBEDDINGS, headers=None):
-    headers = {":method": "POST", ":path": path, **(headers or {})}
-    rules = [rule for rule in shipped_profiles().http.combine_rules if rule.matches(path.partition("?")[0])]
-    lines = "\n".join(f"{name}:{value}" for name, value in headers.items()).encode()
-    return read_part(
-        Request(headers, True), rules, lines, body if isinstance(body, bytes) else json.dumps(body).encode()
-    )
-
-
-def batch_of(*parts, limit=1000):
-    batch = Batch(parts[0], limit, limit)
-    assert all(map(batch.add, parts[1:]))
-    return batch
+def divide(response, *parts):
+    return list(map(json.loads, Outputs(json.dumps(response).encode(), parts).divide()))
 
 
 def answer(path, body):
@@ -66,11 +53,11 @@ FORMS = {
 def test_each_member_gets_its_own_outputs_and_the_usage_adds_up(data):
     path, form = FORMS[data.draw(st.sampled_from(list(FORMS)))]
     bodies = data.draw(st.lists(form, min_size=2, max_size=8))
-    batch = batch_of(*(part(body, path) for body in bodies))
-    response = answer(path, json.loads(build_body(batch.parts)))
+    call = call_of(*(part(body, path) for body in bodies))
+    response = answer(path, json.loads(build_body(call.parts)))
     if "data" in response:
         response["data"] = data.draw(st.permutations(response["data"]))
-    shares = list(map(json.loads, batch.split(json.dumps(response).encode())))
+    shares = divide(response, *call.parts)
     alone = [answer(path, body) for body in bodies]
 
     def take_tokens(documents):
@@ -93,7 +80,7 @@ ROW = {"dataframe_records": [{"x": 1.5, "y": 2}]}
         "the query": (({"input": "a"}, f"{EMBEDDINGS}?v=1"), ({"input": "b"}, f"{EMBEDDINGS}?v=2"), False),
         "a much longer text": (({"input": "a" * 50},), ({"input": "b" * 200},), False),
         "two short texts": (({"input": "a"},), ({"input": "b" * 70},), True),
-        "long texts": (({"input": "a" * 600},), ({"input": "b" * 600},), False),
+        "rows are not padded": (({"inputs": [[1] * 99]}, MLFLOW), ({"inputs": [[1000] * 99]}, MLFLOW), True),
         "a text in a row": (({"inputs": [["a" * 90]]}, MLFLOW), ({"inputs": [["b" * 300]]}, MLFLOW), False),
         "too much text": (({"input": ["a" * 300] * 7},), ({"input": ["b" * 300] * 7},), False),
         "too many inputs": (({"input": ["a"] * 20},), ({"input": ["b"] * 13},), False),
@@ -103,7 +90,7 @@ ROW = {"dataframe_records": [{"x": 1.5, "y": 2}]}
     },
 )
 def test_only_similar_bodies_are_combined(first, second, is_combined):
-    assert Batch(part(*first), 32, 32).add(part(*second)) is is_combined
+    assert CombinedCall(part(*first), LIMITS).add(part(*second)) is is_combined
 
 
 @pytest.mark.parametrize(
@@ -122,17 +109,19 @@ def test_only_similar_bodies_are_combined(first, second, is_combined):
             (name, True)
             for name in ("x-forwarded-for", "x-real-ip", "user-agent", "x-stainless-os", "x-trimtab-job-id")
         ),
+        *((name, True) for name in ("cf-ray", "x-amz-cf-id", "x-azure-ref", "x-request-start")),
+        ("elastic-apm-traceparent", True),
     ],
 )
 def test_only_headers_that_cannot_change_the_response_may_differ(name, may_differ):
     first, second = (part({"input": "a"}, headers={name: value}) for value in "12")
-    assert Batch(first, 32, 32).add(second) is may_differ
+    assert CombinedCall(first, LIMITS).add(second) is may_differ
 
 
 @pytest.mark.parametrize("name", [name.lower() for name in HOP_BY_HOP])
 def test_a_hop_by_hop_header_may_differ_and_passes_in_neither_direction(name):
     first, second = (part({"input": "a"}, headers={name: value}) for value in "12")
-    assert Batch(first, 32, 32).add(second)
+    assert CombinedCall(first, LIMITS).add(second)
     assert merge_equal([[f"{name}:1"], [f"{name}:1"]]) == {}
     assert select_returned([(name, "1")]) == []
 
@@ -141,8 +130,9 @@ def test_the_server_gets_the_equal_headers_and_the_members_those_that_still_hold
     equal = [":authority:a:80", "cookie:a=1", "cookie:b=2", "user-agent:x", "content-length:9", "x-trimtab-lease:1"]
     merged = merge_equal([[*equal, "x-request-id:1"], [*equal, "x-request-id:2"]])
     assert merged == {":authority": "a:80", "cookie": "a=1; b=2", "user-agent": "x"}
-    returned = [("set-cookie", "a"), ("set-cookie", "b"), ("x-version", "7")]
-    assert select_returned([("content-length", "9"), ("etag", "x"), *returned]) == returned
+    returned = [("vary", "a"), ("vary", "b"), ("x-model-id", "7")]
+    of_the_call = ["content-length", "etag", "set-cookie", "x-correlation-id", "x-session-id", "traceparent"]
+    assert select_returned([*((name, "9") for name in of_the_call), *returned]) == returned
 
 
 @table(
@@ -156,11 +146,12 @@ def test_the_server_gets_the_equal_headers_and_the_members_those_that_still_hold
         "an overflow": (b'{"instances": [[1e999]]}', MLFLOW),
         "columns": ({"inputs": {"x": [1]}}, MLFLOW),
         "unequal rows": ({"instances": [[1], [1, 2]]}, MLFLOW),
-        "an index": ({"dataframe_split": {"data": [[1]], "index": [0]}}, MLFLOW),
+        "an index": ({"dataframe_split": {"data": [[1]], "index": ["a"]}}, MLFLOW),
     },
 )
 def test_a_request_that_a_list_could_change_goes_alone(body, path):
-    assert part(body, path) is None
+    with pytest.raises(Uncombinable):
+        part(body, path)
 
 
 TWO = [{"index": 0}, {"index": 1}]
@@ -170,7 +161,7 @@ TWO = [{"index": 0}, {"index": 1}]
     ("response", "cause"),
     {
         "too few": ({"data": TWO[:1]}, "one output for each"),
-        "no object": (TWO, "one output for each"),
+        "no list": (7, "one output for each"),
         "a repeated index": ({"data": [TWO[0], TWO[0]]}, "does not number"),
         "a second list": ({"data": TWO, "texts": ["a", "b"]}, "'texts' may describe other members"),
         "an echo": ({"data": TWO, "first": "a"}, "'first' may describe other members"),
@@ -180,56 +171,32 @@ TWO = [{"index": 0}, {"index": 1}]
 )
 def test_a_response_that_could_show_another_members_data_is_not_divided(response, cause):
     with pytest.raises(Indivisible, match=cause):
-        batch_of(part({"input": "a"}), part({"input": "b"})).split(json.dumps(response).encode())
+        divide(response, part({"input": "a"}), part({"input": "b"}))
 
 
-def play(largest_accepted, seconds):
-    """Send a full batch every 0.1 s, and return the sizes of those that succeed and of those that fail."""
-    limit = BatchLimit()
-    succeeded, failed = [], []
-    for step in range(10 * seconds):
-        inputs = int(limit.max_inputs(32, step / 10))
-        if inputs > largest_accepted(step / 10):
-            limit.record_failure(inputs, inputs, 0.1, step / 10)
-            failed.append(inputs)
-        elif inputs:
-            limit.record_success(inputs, 0.1)
-            succeeded.append(inputs)
-    return succeeded, failed
+def test_a_response_that_is_a_bare_list_is_divided_into_lists():
+    assert divide([1, 2, 3], part({"inputs": [[1], [2]]}, MLFLOW), part({"inputs": [[3]]}, MLFLOW)) == [[1, 2], [3]]
 
 
-def test_a_server_that_fails_every_batch_gets_only_rare_trials():
-    _, failed = play(lambda _: 1, 3600)
-    assert failed[:4] == [32, 16, 2, 2]
-    assert len(failed) <= 22
+@pytest.mark.parametrize(("fields", "count"), [({}, 3), ({"id": "call"}, 1)], ids=["issued", "the clients' own"])
+def test_no_member_gets_an_id_that_was_issued_for_the_call(fields, count):
+    shares = divide({"data": TWO, "id": "call"}, part({"input": "a"} | fields), part({"input": "b"} | fields))
+    assert len({"call", *(share["id"] for share in shares)}) == count
 
 
-def test_the_limit_stays_near_a_servers_maximum():
-    succeeded, failed = play(lambda _: 8, 100)
-    assert sum(succeeded) / len(succeeded) > 5.5
-    assert len(failed) < 0.1 * len(succeeded)
+def test_a_call_leaves_out_the_row_numbers_of_mlflows_client():
+    parts = [part({"dataframe_split": {"index": [n], "data": [[n]]}}, MLFLOW) for n in (5, 6)]
+    assert json.loads(build_body(call_of(*parts).parts)) == {"dataframe_split": {"data": [[5], [6]]}}
 
 
-def test_the_limit_recovers_after_an_outage():
-    succeeded, _ = play(lambda at: 32 if at > 10 else 1, 30)
-    assert succeeded[-1] == 32
+@pytest.mark.parametrize("name", ["x-forwarded-for", "x-real-ip", "cf-connecting-ip", "forwarded"])
+@pytest.mark.parametrize("other", ["203.0.113.1", None], ids=["another address", "none"])
+def test_members_with_different_addresses_get_one_that_no_server_allows(name, other):
+    members = [[f"{name}:10.0.0.1"], [f"{name}:{other}"] if other else []]
+    assert merge_equal(members)[name].removeprefix("for=") == NOBODYS_ADDRESS
+    assert merge_equal([members[0]] * 2) == {name: "10.0.0.1"}
 
 
-def test_the_timeout_follows_the_time_of_an_input():
-    limit = BatchLimit()
-    assert [limit.timeout_seconds(4, call_seconds) for call_seconds in (None, 0.01, 60.0)] == [3600, 10, 1200]
-    limit.record_success(2, 2.0)
-    assert limit.timeout_seconds(32, 2.0) == 160
-    limit.record_failure(32, 32, 160.0, 0.0)
-    assert limit.timeout_seconds(32, 2.0) == 800
-
-
-def test_a_pause_outlasts_several_of_the_failed_batch():
-    limit = BatchLimit()
-    limit.record_failure(2, 2, 60.0, 0.0)
-    assert [limit.max_inputs(32, at) for at in (599, 601)] == [0, 2]
-
-
-def test_a_batch_takes_the_texts_that_need_the_least_padding():
+def test_a_call_takes_the_texts_that_need_the_least_padding():
     waiting = [(length, part({"input": "x" * length})) for length in (90, 20, 55, 85, 50, 25, 60, 45)]
-    assert Batch(part({"input": "x" * 50}), 32, 32).choose(waiting, 32) == [50, 55, 45, 60, 25, 20]
+    assert CombinedCall(part({"input": "x" * 50}), LIMITS).choose(waiting, 32) == [50, 55, 45, 60, 25, 20]

@@ -1,0 +1,97 @@
+"""What one service knows about combining its requests, and what it reports about that."""
+
+import asyncio
+import logging
+from collections.abc import Coroutine
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from trimtab._clock import Clock
+from trimtab._outage_log import OutageLog
+from trimtab_gateway.combining.obstacles import NOT_WORTHWHILE, Obstacles
+from trimtab_gateway.combining.part import Kind
+from trimtab_gateway.combining.record import KindRecord
+from trimtab_gateway.pool.server import Server
+
+MAX_KINDS = 256
+"""The records of each server. Clients choose the kinds, and a forgotten one only has its first checks again."""
+PROBLEM_SECONDS = 600.0
+"""A problem that no call confirms is shown for this long, which outlasts the longest pause."""
+MAX_PROBLEMS = 4
+"""The problems in the status line. Servers with the same model mostly have the same one."""
+
+log = logging.getLogger("gateway")
+
+
+class _Problem(NamedTuple):
+    text: str
+    seen_at: float
+
+
+class Combiner:
+    """The running combined calls, and each server's records.
+
+    Attributes:
+        failure_log: for calls that fail, whatever is to blame.
+    """
+
+    def __init__(self, policy: str, clock: Clock) -> None:
+        self._policy = policy
+        self._clock = clock
+        self._records = WeakKeyDictionary[Server, dict[Kind, KindRecord]]()
+        self._problems = WeakKeyDictionary[KindRecord, _Problem]()
+        self._obstacles = Obstacles()
+        self._obstacle_log = OutageLog(log)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.failure_log = OutageLog(log)
+
+    def find_record(self, server: Server, kind: Kind) -> KindRecord | None:
+        """Return a kind's record, if it has ever been combined on this server."""
+        records = self._records.get(server)
+        return records.get(kind) if records else None
+
+    def keep_record(self, server: Server, kind: Kind, record: KindRecord) -> None:
+        """Store a record as the most recently used one."""
+        records = self._records.setdefault(server, {})
+        records.pop(kind, None)
+        records[kind] = record
+        if len(records) > MAX_KINDS:
+            del records[next(iter(records))]
+
+    def start(self, run: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a call in the next pass of the event loop."""
+        task = asyncio.create_task(run)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def report_problem(self, record: KindRecord, text: str) -> None:
+        """Show why a kind is limited in the service's status, and so in the log and on the dashboard."""
+        self._problems[record] = _Problem(text, self._clock.monotonic())
+
+    def clear_problem(self, record: KindRecord) -> None:
+        """Note that a kind is combined again."""
+        self._problems.pop(record, None)
+
+    def list_problems(self) -> list[str]:
+        """Describe the kinds whose lists fail, or change the results."""
+        since = self._clock.monotonic() - PROBLEM_SECONDS
+        return sorted({each.text for each in self._problems.values() if each.seen_at > since})[:MAX_PROBLEMS]
+
+    def report_obstacle(self, reason: str) -> None:
+        """Count a request that goes alone while others wait."""
+        now = self._clock.monotonic()
+        if not self._obstacles.record(reason, now):
+            return
+        if reason == NOT_WORTHWHILE:  # there is nothing to repair
+            log.info("%s: %s", self._policy, _describe_obstacle(reason))
+        else:
+            self._obstacle_log.attempt_failed("%s: %s", self._policy, _describe_obstacle(reason), now=now)
+
+    def list_obstacles(self) -> list[str]:
+        """Describe why waiting requests have recently gone alone."""
+        return list(map(_describe_obstacle, self._obstacles.list_reasons(self._clock.monotonic())))
+
+
+def _describe_obstacle(reason: str) -> str:
+    return f"some waiting requests are not combined, because {reason}"
