@@ -23,7 +23,9 @@ INTERVAL_CALLS = 50
 UNCHECKED_GROWTH = 2
 """A call is checked if it has over this many times the inputs, or the padding, of any that has passed."""
 ORDER_CHECKS = 3
-"""The checks that need different outputs in their call. Equal ones, such as a frequent label, hide a wrong order."""
+"""The checks that need different outputs in their call. Equal ones, such as a frequent label, hide a wrong order.
+Calls with texts of different lengths need as many of their own, since a server may sort by length.
+"""
 MIN_PAUSE_SECONDS = 10.0
 PAUSE_GROWTH = 4.0
 MAX_PAUSE_SECONDS = 300.0
@@ -40,12 +42,12 @@ class Checks:
     def __init__(self) -> None:
         self.paused_until = -inf
         self._pause_seconds = 0.0
-        self._turn = 0
+        self._turns = Counter[bool]()  # by whether the texts differ in length
         self._start_over()
 
     def _start_over(self) -> None:
         self._passed_members = 0
-        self._passed_order_checks = 0
+        self._passed_order_checks = Counter[bool]()  # likewise
         self._passed_inputs = 0
         self._passed_padding_bytes = 0
         self._unchecked_calls = 0
@@ -55,14 +57,14 @@ class Checks:
         """Whether every member of the next call is checked."""
         return self._passed_members < FIRST_MEMBERS
 
-    def arrange(self, parts: Sequence[Part]) -> list[Part]:
+    def arrange(self, call: CombinedCall) -> list[Part]:
         """Put the shortest part, which has most padding, where a reversal or a sort by length would move it."""
-        arranged = list(parts)
-        last = len(parts) - 1
+        arranged = list(call.parts)
+        last = len(arranged) - 1
         positions = [position for position in range(last - 1, 0, -1) if 2 * position != last] or [last, 0]
         shortest = min(arranged, key=lambda part: part.shortest_bytes)
         arranged.remove(shortest)
-        arranged.insert(positions[self._turn % len(positions)], shortest)
+        arranged.insert(positions[self._turns[_is_padded(call)] % len(positions)], shortest)
         return arranged
 
     def select(self, call: CombinedCall, parts: Sequence[Part], outputs: Sequence[Any]) -> list[int]:
@@ -73,7 +75,7 @@ class Checks:
             self._unchecked_calls + 1 >= INTERVAL_CALLS
             or call.inputs > UNCHECKED_GROWTH * self._passed_inputs
             or call.largest_padding_bytes > UNCHECKED_GROWTH * self._passed_padding_bytes
-            or (self._passed_order_checks < ORDER_CHECKS and _are_different(outputs))
+            or (self._passed_order_checks[_is_padded(call)] < ORDER_CHECKS and _are_different(outputs))
         )
         if not is_due:
             return []
@@ -87,10 +89,10 @@ class Checks:
         if not checked_members:
             self._unchecked_calls += 1
             return
-        self._turn += 1
+        self._turns[_is_padded(call)] += 1
         self._unchecked_calls = 0
         self._passed_members += checked_members
-        self._passed_order_checks += _are_different(outputs)
+        self._passed_order_checks[_is_padded(call)] += _are_different(outputs)
         self._passed_inputs = max(self._passed_inputs, call.inputs)
         self._passed_padding_bytes = max(self._passed_padding_bytes, call.largest_padding_bytes)
 
@@ -101,6 +103,10 @@ class Checks:
         self._pause_seconds = grown_seconds if is_recurring else MIN_PAUSE_SECONDS
         self.paused_until = now + self._pause_seconds
         self._start_over()
+
+
+def _is_padded(call: CombinedCall) -> bool:
+    return call.largest_padding_bytes > 0
 
 
 def _are_different(outputs: Sequence[Any]) -> bool:

@@ -1,7 +1,7 @@
 """Sends the picker's combined calls through Envoy, which adds each server's TLS, key, base path and `Host`."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from http import HTTPStatus
 from pathlib import Path
 
@@ -14,8 +14,6 @@ CAUSE_HEADER = "x-trimtab-cause"
 FROM_SERVER = "via_upstream"
 IDLE_SECONDS = 1.0
 """As for Envoy's connections to the servers, without which one to Envoy saves nothing."""
-
-type CallSender = Callable[[str, str, Mapping[str, str], bytes, float], Awaitable[Response]]
 
 
 class NoListener(Exception):

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -11,6 +11,7 @@ from trimtab._outage_log import OutageLog
 from trimtab_gateway.combining.obstacles import NOT_WORTHWHILE, Obstacles
 from trimtab_gateway.combining.part import Kind
 from trimtab_gateway.combining.record import KindRecord
+from trimtab_gateway.pool.client import Response
 from trimtab_gateway.pool.server import Server
 
 MAX_KINDS = 256
@@ -19,6 +20,9 @@ PROBLEM_SECONDS = 600.0
 """A problem that no call confirms is shown for this long, which outlasts the longest pause."""
 MAX_PROBLEMS = 4
 """The problems in the status line. Servers with the same model mostly have the same one."""
+
+type CallSender = Callable[[str, str, Mapping[str, str], bytes, float], Awaitable[Response]]
+"""Takes a server's IP:PORT, a target, headers, a body and a timeout in seconds."""
 
 log = logging.getLogger("gateway")
 

@@ -18,7 +18,6 @@ from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, Ho
 from trimtab_gateway.admission.leases import Leases
 from trimtab_gateway.admission.messages import RefusalSummary
 from trimtab_gateway.capacity.record import Source
-from trimtab_gateway.envoy.call_socket import CallSender
 from trimtab_gateway.follow_ups.bindings import Bindings, Memory
 from trimtab_gateway.follow_ups.follow_up import FollowUp
 from trimtab_gateway.grpc.stream import WatchRegistry
@@ -44,7 +43,7 @@ from trimtab_gateway.runtime.lag import Lag
 from trimtab_gateway.runtime.tasks import BackgroundTasks
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
-from trimtab_gateway.services.combiner import Combiner
+from trimtab_gateway.services.combiner import CallSender, Combiner
 from trimtab_gateway.services.direct import DirectService
 from trimtab_gateway.services.outcomes import Outcomes
 

@@ -125,7 +125,7 @@ class CallRun:
         """Count the call as in flight while it runs, and return each member's share; nothing after a failure."""
         service = self._service
         leader = self._leader
-        parts = self._record.checks.arrange(self._call.parts)
+        parts = self._record.checks.arrange(self._call)
         body = build_body(parts)
         # With its own size, the call does not look like a slow response to its leader.
         request = replace(leader.request, headers={**leader.request.headers, "content-length": str(len(body))})

@@ -47,7 +47,7 @@ def test_only_rounding_passes_a_check(alone, own, other, verdict):
 def play(checks, sizes, outputs=None):
     """Pass a call with texts of these sizes, and return the sizes of the members that were checked."""
     call = call_of(*map(text, sizes))
-    parts = checks.arrange(call.parts)
+    parts = checks.arrange(call)
     outputs = outputs or list(range(len(parts)))
     positions = checks.select(call, parts, outputs)
     checks.record_success(call, outputs, len(positions))
@@ -84,13 +84,21 @@ def test_after_calls_with_equal_labels_the_first_rare_label_is_checked():
 
 @pytest.mark.parametrize("count", range(4, 10))
 def test_a_reversal_or_a_sort_by_length_moves_the_shortest_member(count):
-    position = [each.total_bytes for each in Checks().arrange([text(20 + n) for n in range(count)])].index(20)
+    call = call_of(*(text(20 + n) for n in range(count)))
+    position = [each.total_bytes for each in Checks().arrange(call)].index(20)
     assert position not in (0, count - 1, (count - 1) / 2)
 
 
 def test_successive_pairs_have_both_orders():
     checks = Checks()
     assert [play(checks, [20, 21]) for _ in range(2)] == [[21, 20], [20, 21]]
+
+
+def test_texts_of_different_lengths_are_checked_in_both_orders_after_equal_ones_have_passed():
+    checks = Checks()
+    for _ in range(5):
+        play(checks, [20, 20, 20])
+    assert [play(checks, [20, 21]) for _ in range(4)] == [[20], [20], [20], []]
 
 
 def test_a_recurring_difference_pauses_for_longer_and_the_first_checks_repeat():
