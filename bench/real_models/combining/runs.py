@@ -21,8 +21,9 @@ from bench.real_models.cpu import read_cpu_seconds
 from lab.clients.http1 import Client
 from lab.process import LabError, Process
 
-WARM_UP_CLIENTS = 4
-WARM_UP_SECONDS = 0.3
+WARM_UP_CLIENTS = 8
+WARM_UP_SECONDS = 1.5
+"""Every router gets the same. It covers the first checks of `--combine`, which a server has only once."""
 PHASE_SECONDS = 5.0
 FIRST_TRIAL_SHARE = 0.9
 """The search for the rate within the SLO starts at this share of the rate at which steady arrivals miss it."""
