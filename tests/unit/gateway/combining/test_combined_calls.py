@@ -111,6 +111,7 @@ def test_only_similar_bodies_are_combined(first, second, is_combined):
         ),
         *((name, True) for name in ("cf-ray", "x-amz-cf-id", "x-azure-ref", "x-request-start")),
         ("elastic-apm-traceparent", True),
+        ("x-trimtab-key-digest", False),
     ],
 )
 def test_only_headers_that_cannot_change_the_response_may_differ(name, may_differ):

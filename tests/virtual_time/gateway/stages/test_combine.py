@@ -321,6 +321,45 @@ def test_a_retried_job_goes_alone(run, step, sizes):
     run(scenario)
 
 
+def test_a_request_that_names_an_earlier_response_goes_alone(run):
+    async def scenario(envoy):
+        scene = Scene(envoy)
+        issued = "0b9f6c1e-5d2a-4f7b-9c3e-8a1d2e4f6b70"
+        first = envoy.start("POST /start", {})
+        envoy.admit()
+        first.respond({"id": issued}).end()
+        await asyncio.sleep(0.1)
+        exchanges = [envoy.start(f"{EMBED}?id={issued}", {"input": text}) for text in "ab"]
+        await scene.admit()
+        assert (exchanges[0].server, scene.calls) == (1, [])
+
+    run(scenario)
+
+
+def test_as_many_jobs_wait_for_a_slot_as_its_next_call_can_take(run):
+    async def scenario(envoy):
+        scene = Scene(envoy)
+        envoy.pools.shared.jobs = object()
+        windows = []
+        for count in (3, 3, 3):
+            await scene.serve(count, headers=lambda _: {"x_trimtab_job": "run"})
+            windows.append(scene.service.hold_queue.jobs.per_slot)
+        assert windows == [3, 3, 12]
+
+    run(scenario)
+
+
+def test_a_server_keeps_the_records_of_its_latest_kinds_only(run):
+    async def scenario(envoy):
+        scene = Scene(envoy)
+        combiner, (server,) = scene.service.combiner, scene.service.pool.servers
+        for kind in (*range(256), 0, 256):
+            combiner.keep_record(server, kind, kind)
+        assert [combiner.find_record(server, kind) for kind in (0, 1, 256)] == [0, None, 256]
+
+    run(scenario)
+
+
 def test_without_envoys_socket_requests_go_alone_and_the_status_says_why(run):
     def refuse(_):
         raise NoListener("Envoy does not listen")
