@@ -68,7 +68,7 @@ def test_one_call_in_fifty_checks_its_most_padded_member():
 
 @table(
     ("sizes", "checked"),
-    {"a similar call": ([20, 24] * 3, []), "more inputs": ([20] * 7, [20]), "more padding": ([25, 20], [20])},
+    {"a similar call": ([20, 24] * 3, []), "more inputs": ([20] + [21] * 6, [20]), "more padding": ([25, 20], [20])},
 )
 def test_a_call_beyond_those_that_have_passed_is_checked(sizes, checked):
     checks = trusted()
