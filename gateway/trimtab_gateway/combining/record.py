@@ -79,9 +79,10 @@ class KindRecord:
             expected_seconds = len(call.parts) * (usual_seconds or inf)
         return min(max(TIMEOUT_FACTOR * expected_seconds, MIN_TIMEOUT_SECONDS), MAX_TIMEOUT_SECONDS)
 
-    def record_call(self) -> None:
-        """Note that a combined call begins."""
+    def record_call(self, call: CombinedCall, seconds: float) -> None:
+        """Learn from a combined call that has brought outputs."""
         self._lone_calls = 0
+        self.cost.record(call.padded_bytes, seconds)
 
     def record_response_size(self, inputs: int, filled_share: float) -> None:
         """Bound the next calls, given which part of the largest readable response these inputs' outputs fill."""

@@ -117,7 +117,6 @@ class CallRun:
                 combiner.report_obstacle(reason)
             return False
         combiner.keep_record(server, self._part.kind, self._record)
-        self._record.record_call()
         queue.lend(self._riders, self._end_if_abandoned)
         return True
 
@@ -163,7 +162,7 @@ class CallRun:
             self._suspect(assignment, str(error))
             self._record_failure(error)
             return {}
-        self._record.cost.record(self._call.padded_bytes, seconds)
+        self._record.record_call(self._call, seconds)
         if not await self._check(parts, outputs):
             return {}
         self._record_success(assignment, seconds)

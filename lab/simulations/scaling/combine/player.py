@@ -62,7 +62,7 @@ class CombiningFleet(Fleet):
             self._pods[id(pod)] = pod
             record = self._records[id(pod)]
             members, call = self._take_members(record)
-            seconds = self._run(members, call.padded_bytes, record)
+            seconds = self._run(members, call, record)
             timing = CallTiming(seconds)
             if len(members) > 1:
                 seconds += self._check(members, call, record)
@@ -84,13 +84,12 @@ class CombiningFleet(Fleet):
             self.waiting.remove(rider)
         return members, call
 
-    def _run(self, members: list[Input], padded_bytes: int, record: KindRecord) -> float:
+    def _run(self, members: list[Input], call: CombinedCall, record: KindRecord) -> float:
         """Return the time of one call, from which the gateway learns."""
         seconds = self._unit_seconds * self._costs.of([member.words for member in members])
         seconds *= self._noise.lognormvariate(0.0, TIME_SIGMA)
         if len(members) > 1:
-            record.record_call()
-            record.cost.record(padded_bytes, seconds)
+            record.record_call(call, seconds)
         elif self._limit > 1 and not members[0].key:
             record.record_alone(_part(members[0].words), self.at, self.at + seconds, succeeded=True)
         return seconds
@@ -100,7 +99,7 @@ class CombiningFleet(Fleet):
         outputs = [member.at for member in members]
         positions = record.checks.select(call, call.parts, outputs)
         record.checks.record_success(call, outputs, len(positions))
-        return sum(self._run([members[each]], call.parts[each].padded_bytes, record) for each in positions)
+        return sum(self._run([members[each]], call, record) for each in positions)
 
     def _answer(self, pod: Pod, members: list[Input], timing: CallTiming, *, had_queue: bool) -> None:
         pod.in_flight = 0

@@ -9,6 +9,7 @@ from support.combining import call_of, text
 from trimtab_gateway.combining.call import CombinedCall
 from trimtab_gateway.combining.cost import CallCost
 from trimtab_gateway.combining.failures import Failure, FailureLimit
+from trimtab_gateway.combining.obstacles import Obstacles
 from trimtab_gateway.combining.record import KindRecord
 
 CPU = (0.002, 0.002 / 120)
@@ -33,8 +34,7 @@ def play(record, server, calls, lengths=(400, 1200), target_seconds=inf, seed=0)
         if len(call.parts) == 1:
             record.record_alone(first, 0.0, measure(first.padded_bytes), succeeded=True)
             continue
-        record.record_call()
-        record.cost.record(call.padded_bytes, measure(call.padded_bytes))
+        record.record_call(call, measure(call.padded_bytes))
         outputs = range(len(call.parts))
         positions = record.checks.select(call, call.parts, outputs)
         for position in positions:
@@ -168,3 +168,43 @@ def test_a_pause_outlasts_several_of_the_failed_call():
     limit = FailureLimit()
     fail(limit, 2, seconds=60.0)
     assert limit.paused_until == 600
+
+
+def test_a_trial_is_rare_and_bounded_by_the_target_and_by_its_padding():
+    record = KindRecord()
+    calls = play(record, LOOP, 200, (500, 500))
+    assert 0 < sum(len(call.parts) > 1 for call in calls[100:]) < 50
+    record = KindRecord()
+    for size_bytes in (100, 200):
+        record.cost.record(size_bytes, size_bytes / 100)
+    limits = record.next_limits(text(100), 256, 2.5)
+    assert (limits.padded_bytes, limits.padding_bytes) == pytest.approx((250, 100))
+
+
+def test_a_call_ends_the_count_towards_the_next_trial_and_an_unknown_cost_gets_one():
+    record = KindRecord()
+    call = call_of(*[text(100)] * 6)
+    record.checks.record_success(call, range(6), 6)
+    assert record.next_limits(text(100), 256, inf).count_fitting(text(100)) == 3
+    sizes = []
+    for lone_calls in (64, 63):
+        record.record_call(call, 6.0)
+        for _ in range(lone_calls):
+            record.record_alone(text(100), 0.0, 1.0, succeeded=True)
+        sizes.append(record.next_limits(text(100), 256, inf).count_fitting(text(100)))
+    assert sizes == [3, 1]
+
+
+def test_failures_limit_and_pause_a_kind_whose_cost_is_known():
+    record = KindRecord()
+    play(record, GPU, 20)
+    fail(record.failures, 2, seconds=1.0)
+    assert record.next_limits(text(500), 256, inf).inputs == 2
+    assert [record.is_paused(now) for now in (9, 11)] == [True, False]
+
+
+def test_only_a_few_obstacles_are_remembered():
+    obstacles = Obstacles()
+    for number in range(1000):
+        obstacles.record(f"reason {number // 10}", 0.0)
+    assert len(obstacles.list_reasons(0.0)) == 8

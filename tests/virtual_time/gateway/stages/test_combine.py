@@ -360,6 +360,53 @@ def test_a_server_keeps_the_records_of_its_latest_kinds_only(run):
     run(scenario)
 
 
+def test_the_first_requests_of_new_sessions_go_alone(run):
+    async def scenario(envoy):
+        scene = Scene(envoy, sticky="cookie")
+        assert (await scene.serve(3), scene.calls) == (0, [])
+
+    run(scenario)
+
+
+def test_the_server_gets_the_members_in_the_order_of_the_checks(run):
+    async def scenario(envoy):
+        scene = Scene(envoy)
+        await scene.start("a", "bb", "cc")
+        assert scene.calls == [["bb", "cc", "a"]]
+        await asyncio.sleep(4)
+
+    run(scenario)
+
+
+def test_an_abandoned_call_keeps_its_slot_while_its_server_is_likely_to_go_on(run):
+    async def scenario(envoy):
+        scene = Scene(envoy)
+        scene.seconds = lambda _: 8.0
+        for _ in range(5):
+            await scene.serve(1)
+        for exchange in await scene.start("a", "b"):
+            exchange.end()
+        await asyncio.sleep(1)
+        (later,) = await scene.start("c")
+        assert later.server is None
+        await asyncio.sleep(30)
+        await scene.admit()
+        assert later.server == 1
+
+    run(scenario)
+
+
+def test_a_problem_that_no_call_confirms_expires(run):
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=lambda texts: answer(texts[::-1]))
+        await scene.serve(3)
+        assert scene.problems
+        await asyncio.sleep(601)
+        assert not scene.service.combiner.list_problems()
+
+    run(scenario)
+
+
 def test_without_envoys_socket_requests_go_alone_and_the_status_says_why(run):
     def refuse(_):
         raise NoListener("Envoy does not listen")
