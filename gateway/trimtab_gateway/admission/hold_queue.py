@@ -122,6 +122,11 @@ class HoldQueue:
         return self.jobs.slots(rules, self.terms.limit_under(rules)) * self.jobs.per_slot
 
     @property
+    def waiters_per_slot(self) -> int:
+        """The waiting requests that each of this gateway's slots would serve at least."""
+        return len(self._awaiting_permits) // max(self.ledger.predictions, 1)
+
+    @property
     def fair_call_members(self) -> int:
         """The most members of a combined call that leave as many for this gateway's other slots."""
         slots = max(self.ledger.predictions, 1)

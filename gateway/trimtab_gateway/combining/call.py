@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 from trimtab_gateway.combining.part import Part
 
+PAIR = 2
+"""The members of the smallest call."""
 CANDIDATES_PER_MEMBER = 4
 """How far a call looks ahead in the queue. Further finds texts with less padding, but takes longer."""
 

@@ -7,7 +7,8 @@ which is normally a member, succeeds alone on the same server.
 from math import ceil, inf
 from typing import NamedTuple
 
-MIN_MEMBERS = 2
+from trimtab_gateway.combining.call import PAIR
+
 GROWTH = 1.05
 """A success raises the limit by this factor, and a failure halves it. More repeats a server's refusals more often."""
 MIN_PAUSE_SECONDS = 0.5
@@ -69,11 +70,11 @@ class FailureLimit:
 
     def _lower(self, failure: Failure, now: float) -> None:
         """Halve the limit. After further failures in a row, try the smallest call, and pause if that fails too."""
-        smallest_inputs = ceil(MIN_MEMBERS * failure.inputs / failure.members)
+        smallest_inputs = ceil(PAIR * failure.inputs / failure.members)
         is_persistent = self._failures_in_a_row > 2
         self.inputs = smallest_inputs if is_persistent else max(failure.inputs / 2, smallest_inputs)
         self._accepted_inputs = min(self._accepted_inputs, failure.inputs - 1)
-        if failure.members <= MIN_MEMBERS:
+        if failure.members <= PAIR:
             grown_seconds = min(PAUSE_GROWTH * self._pause_seconds, MAX_PAUSE_SECONDS)
             self._pause_seconds = max(grown_seconds, PAUSE_CALLS * failure.seconds, MIN_PAUSE_SECONDS)
             self.paused_until = now + self._pause_seconds

@@ -2,7 +2,7 @@
 
 from math import inf
 
-from trimtab_gateway.combining.call import CombinedCall, Limits
+from trimtab_gateway.combining.call import PAIR, CombinedCall, Limits
 from trimtab_gateway.combining.checks import FIRST_CALL_MEMBERS, Checks
 from trimtab_gateway.combining.cost import CallCost
 from trimtab_gateway.combining.failures import Failure, FailureLimit
@@ -18,6 +18,8 @@ MIN_EXTENSION = 0.1
 """Inputs may always add this part of the fixed time, even if that alone exceeds its share of the target."""
 TRIAL_INTERVAL_CALLS = 64
 """After this many lone calls, a small list tests whether the cost still holds. Fewer waste more time on a CPU."""
+TRIAL_MEMBERS = 3
+"""The size of that list, which is enough to show a slope."""
 RESPONSE_SHARE = 0.8
 """The part of the largest readable response that a call may be expected to fill. Outputs vary in size."""
 TIMEOUT_FACTOR = 5.0
@@ -37,10 +39,14 @@ class KindRecord:
         self._readable_inputs = inf
         self._lone_calls = 0
 
+    @property
+    def paused_until(self) -> float:
+        """When the latest pause ends, which a difference or a failure has caused."""
+        return max(self.checks.paused_until, self.failures.paused_until)
+
     def is_paused(self, now: float) -> bool:
         """Return whether the next request has to go alone, because of a difference or a failure."""
-        failures = self.failures
-        return failures.suspicion is not None or now < max(self.checks.paused_until, failures.paused_until)
+        return self.failures.suspicion is not None or now < self.paused_until
 
     def learned_limits(self, max_inputs: int, target_seconds: float) -> Limits:
         """Return the limits towards which calls grow, given the user's bound and latency target."""
@@ -56,7 +62,7 @@ class KindRecord:
         """Return the limits of the call that begins with this part."""
         cost = self.cost
         limits = self.learned_limits(max_inputs, target_seconds)
-        is_trial_due = self._lone_calls >= TRIAL_INTERVAL_CALLS and limits.count_fitting(first) < FIRST_CALL_MEMBERS
+        is_trial_due = self._lone_calls >= TRIAL_INTERVAL_CALLS and limits.count_fitting(first) < TRIAL_MEMBERS
         if self.checks.are_first or is_trial_due or not cost.is_known:
             return self._trial_limits(first, max_inputs, target_seconds)
         reachable_bytes = SIZE_GROWTH * max(cost.largest_bytes, first.padded_bytes)
@@ -65,8 +71,8 @@ class KindRecord:
     def _trial_limits(self, first: Part, max_inputs: int, target_seconds: float) -> Limits:
         """Allow a small call whatever the estimate says. Its padding wastes at most the work of one request."""
         return Limits(
-            members=FIRST_CALL_MEMBERS,
-            inputs=min(max_inputs, self.failures.inputs),
+            members=FIRST_CALL_MEMBERS if self.checks.are_first else TRIAL_MEMBERS,
+            inputs=min(max_inputs, self.failures.inputs, max(self._readable_inputs, PAIR * len(first.inputs))),
             padded_bytes=self.cost.bytes_within(target_seconds),
             padding_bytes=max(first.padded_bytes, self.cost.overhead_bytes),
         )

@@ -16,8 +16,8 @@ from trimtab_gateway.pool.server import Server
 
 MAX_KINDS = 256
 """The records of each server. Clients choose the kinds, and a forgotten one only has its first checks again."""
-PROBLEM_SECONDS = 600.0
-"""A problem that no call confirms is shown for this long, which outlasts the longest pause."""
+PROBLEM_SECONDS = 300.0
+"""A problem that no call confirms is shown for this long after its pause."""
 MAX_PROBLEMS = 4
 """The problems in the status line. Servers with the same model mostly have the same one."""
 
@@ -29,7 +29,7 @@ log = logging.getLogger("gateway")
 
 class _Problem(NamedTuple):
     text: str
-    seen_at: float
+    expires_at: float
 
 
 class Combiner:
@@ -71,7 +71,7 @@ class Combiner:
 
     def report_problem(self, record: KindRecord, text: str) -> None:
         """Show why a kind is limited in the service's status, and so in the log and on the dashboard."""
-        self._problems[record] = _Problem(text, self._clock.monotonic())
+        self._problems[record] = _Problem(text, max(self._clock.monotonic(), record.paused_until) + PROBLEM_SECONDS)
 
     def clear_problem(self, record: KindRecord) -> None:
         """Note that a kind is combined again."""
@@ -79,8 +79,8 @@ class Combiner:
 
     def list_problems(self) -> list[str]:
         """Describe the kinds whose lists fail, or change the results."""
-        since = self._clock.monotonic() - PROBLEM_SECONDS
-        return sorted({each.text for each in self._problems.values() if each.seen_at > since})[:MAX_PROBLEMS]
+        now = self._clock.monotonic()
+        return sorted({each.text for each in self._problems.values() if each.expires_at > now})[:MAX_PROBLEMS]
 
     def report_obstacle(self, reason: str) -> None:
         """Count a request that goes alone while others wait."""

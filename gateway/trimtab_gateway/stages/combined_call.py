@@ -14,13 +14,12 @@ from math import inf
 from trimtab.contract import DEFAULT_COMBINE_LIMIT
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.combining.call import CombinedCall, Limits
-from trimtab_gateway.combining.checks import FIRST_CALL_MEMBERS
 from trimtab_gateway.combining.comparison import Verdict, judge
 from trimtab_gateway.combining.failures import Failure
 from trimtab_gateway.combining.headers import merge_equal, select_returned
 from trimtab_gateway.combining.obstacles import explain_separation
 from trimtab_gateway.combining.part import Part, build_body
-from trimtab_gateway.combining.record import KindRecord
+from trimtab_gateway.combining.record import TRIAL_MEMBERS, KindRecord
 from trimtab_gateway.combining.response import Indivisible, Outputs, Share
 from trimtab_gateway.envoy.call_socket import NoListener
 from trimtab_gateway.pool import client
@@ -110,7 +109,8 @@ class CallRun:
         limits = _next_limits(self._service, self._record, self._part)
         self._call = CombinedCall(self._part, limits)
         unclaimed = [(each, each.part) for each in queue.waiters if each.part and each not in queue.ledger.claims]
-        most = queue.fair_call_members - 1
+        # Until the first checks are over, a call takes as long as its members would alone. A short queue is faster.
+        most = queue.waiters_per_slot if self._record.checks.are_first else queue.fair_call_members - 1
         self._riders = self._call.choose(unclaimed, most)
         if not self._riders:
             if most and (reason := explain_separation(self._part.kind, (part.kind for _, part in unclaimed))):
@@ -163,7 +163,7 @@ class CallRun:
             self._record_failure(error)
             return {}
         self._record.record_call(self._call, seconds)
-        if not await self._check(parts, outputs):
+        if not await self._check(parts, outputs, seconds):
             return {}
         self._record_success(assignment, seconds)
         headers = select_returned(response.header_lines or response.headers.items())
@@ -190,7 +190,7 @@ class CallRun:
         headers = merge_equal([part.header_lines for part in parts])
         return await sender(self._engine.server.address, self._part.kind.target, headers, body, seconds)
 
-    async def _check(self, parts: Sequence[Part], outputs: Outputs) -> bool:
+    async def _check(self, parts: Sequence[Part], outputs: Outputs, call_seconds: float) -> bool:
         """Send the members alone that are due for a check, and return whether the call's outputs may be used."""
         checks = self._record.checks
         positions = checks.select(self._call, parts, outputs.by_part)
@@ -202,7 +202,7 @@ class CallRun:
                 return False
             metrics_of(self._engine.server).checks[verdict] += 1
             if verdict is not Verdict.EQUAL:
-                self._record_difference(verdict)
+                self._record_difference(verdict, call_seconds)
                 return False
         if self._shared.clock.monotonic() < checks.paused_until:  # a call in another slot has found a difference
             return False
@@ -239,8 +239,8 @@ class CallRun:
         now = self._shared.clock.monotonic()
         service.combiner.failure_log.succeeded("%s: combined calls succeed again", service.policy, now=now)
 
-    def _record_difference(self, verdict: Verdict) -> None:
-        self._record.checks.record_difference(self._shared.clock.monotonic())
+    def _record_difference(self, verdict: Verdict, call_seconds: float) -> None:
+        self._record.checks.record_difference(call_seconds, self._shared.clock.monotonic())
         metrics_of(self._engine.server).failed_combined_calls += 1
         path = self._leader.request.path[:MAX_PATH_CHARACTERS]
         text = f"requests to {path!r} go alone to {self._engine.name}, because {_DIFFERENCES[verdict]}"
@@ -274,7 +274,7 @@ def size_job_window(service: Service, engine: Engine, part: Part) -> None:
     """Have as many jobs wait for each slot as the next call can take, and enough for a trial."""
     record = service.combiner.find_record(engine.server, part.kind) or KindRecord()
     members = _next_limits(service, record, part).count_fitting(part)
-    service.hold_queue.jobs.per_slot = max(members, FIRST_CALL_MEMBERS)
+    service.hold_queue.jobs.per_slot = max(members, TRIAL_MEMBERS)
 
 
 def _next_limits(service: Service, record: KindRecord, first: Part) -> Limits:

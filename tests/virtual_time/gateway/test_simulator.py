@@ -75,7 +75,7 @@ def test_a_server_that_always_reorders_or_mixes_outputs_gives_no_wrong_answer(li
 @pytest.mark.parametrize("event", ["restart_at", "drain_at"])
 def test_the_leader_of_a_failed_call_waits_for_another_slot_if_its_server_is_gone(event):
     workload = {"requests": 60, "burst_size": 1, "load": 3.0, "work_seconds": 4.0}
-    outcome = play_gateway(replace(COMBINING, **workload, **{event: 0.2}))
+    outcome = play_gateway(replace(COMBINING, **workload, **{event: 0.35}))
     assert (outcome.lost, outcome.violations) == (0, {})
 
 

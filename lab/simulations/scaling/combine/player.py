@@ -79,7 +79,9 @@ class CombiningFleet(Fleet):
         call = CombinedCall(first, record.next_limits(first, self._limit, self.scene.profile.latency_slo_seconds))
         searched = islice(self.waiting, SEARCH_DEPTH)
         similar = ((other, _part(other.words)) for other in searched if other.key == members[0].key)
-        members += call.choose(similar, ceil((self.open_riders + len(self.waiting)) / (self.running + 1)))
+        slots = self.running + 1
+        fair_riders = ceil((self.open_riders + len(self.waiting)) / slots)
+        members += call.choose(similar, len(self.waiting) // slots if record.checks.are_first else fair_riders)
         for rider in members[1:]:
             self.waiting.remove(rider)
         return members, call

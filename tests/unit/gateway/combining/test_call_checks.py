@@ -56,9 +56,19 @@ def play(checks, sizes, outputs=None):
 
 def trusted(outputs=None):
     checks = Checks()
-    assert [len(play(checks, [20, 21, 22], outputs)) for _ in range(2)] == [3, 3]
-    play(checks, [20, 21, 22], outputs)
+    assert [len(play(checks, [20, 21, 22], outputs)) for _ in range(3)] == [2, 2, 2]
+    assert not checks.are_first
     return checks
+
+
+@table(("members", "checked"), {"pairs": (2, [2, 1, 1, 1, 1, 1, 1, 1, 0]), "large calls": (8, [3, 1, 1, 0])})
+def test_the_first_checks_last_until_a_random_order_is_unlikely_to_pass(members, checked):
+    checks = Checks()
+    assert [len(play(checks, [20] * members)) for _ in checked] == checked
+
+
+def test_a_first_call_checks_its_most_padded_member_and_both_ends():
+    assert play(Checks(), [21, 22, 23, 20, 24, 25]) == [20, 21, 25]
 
 
 def test_one_call_in_fifty_checks_its_most_padded_member():
@@ -91,7 +101,10 @@ def test_a_reversal_or_a_sort_by_length_moves_the_shortest_member(count):
 
 def test_successive_pairs_have_both_orders():
     checks = Checks()
-    assert [play(checks, [20, 21]) for _ in range(2)] == [[21, 20], [20, 21]]
+    call = call_of(text(20), text(21))
+    first = checks.arrange(call)
+    play(checks, [20, 21])
+    assert checks.arrange(call) == first[::-1]
 
 
 def test_texts_of_different_lengths_are_checked_in_both_orders_after_equal_ones_have_passed():
@@ -105,7 +118,9 @@ def test_a_recurring_difference_pauses_for_longer_and_the_first_checks_repeat():
     checks = trusted()
     pauses = []
     for now in (0, 10, 50, 210, 9000):
-        checks.record_difference(now)
+        checks.record_difference(0.01, now)
         pauses.append(checks.paused_until - now)
     assert pauses == [10, 40, 160, 300, 10]
-    assert len(play(checks, [20, 21, 22])) == 3
+    assert checks.are_first
+    checks.record_difference(60.0, 100_000)
+    assert checks.paused_until == 100_600

@@ -203,6 +203,12 @@ def test_failures_limit_and_pause_a_kind_whose_cost_is_known():
     assert [record.is_paused(now) for now in (9, 11)] == [True, False]
 
 
+def test_large_outputs_bound_a_trial_too_but_never_prevent_it():
+    record = KindRecord()
+    record.record_response_size(8, 100.0)
+    assert record.next_limits(text(100), 256, inf).inputs == 2
+
+
 def test_only_a_few_obstacles_are_remembered():
     obstacles = Obstacles()
     for number in range(1000):

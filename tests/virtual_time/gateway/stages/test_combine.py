@@ -173,15 +173,15 @@ def test_the_failures_of_one_kind_limit_no_other(run, other):
     run(scenario)
 
 
-def test_no_member_of_the_first_calls_is_answered_before_all_are_checked(run):
+def test_no_member_of_the_first_calls_is_answered_before_the_checks_have_passed(run):
     async def scenario(envoy):
         scene = Scene(envoy)
         exchanges = await scene.start("a", "b", "c")
-        await asyncio.sleep(3.5)
-        assert (sorted(scene.checks), [each.answers for each in exchanges]) == (["a", "b", "c"], [[]] * 3)
+        await asyncio.sleep(2.5)
+        assert (sorted(scene.checks), [each.answers for each in exchanges]) == (["a", "b"], [[]] * 3)
         await asyncio.sleep(1)
         assert all(each.answers for each in exchanges)
-        assert scene.metrics.checks == {"equal": 3}
+        assert scene.metrics.checks == {"equal": 2}
 
     run(scenario)
 
@@ -200,11 +200,11 @@ def test_after_a_difference_the_kind_goes_alone_until_a_later_check_passes(run, 
         scene = Scene(envoy, respond=respond)
         scene.respond_alone = alone
         assert await scene.serve(6) == 0
-        assert (scene.sizes, scene.metrics.checks[verdict]) == ([3], 1)
+        assert (scene.sizes, scene.metrics.checks[verdict]) == ([6], 1)
         assert words in scene.problems
         scene.respond = scene.respond_alone = answer
         await asyncio.sleep(10)
-        assert (await scene.serve(6), scene.problems) == (6, "")
+        assert (await scene.serve(8), scene.problems) == (8, "")
 
     run(scenario)
 
@@ -222,7 +222,7 @@ def test_a_difference_in_one_slot_discards_the_call_in_another(run):
     async def scenario(envoy):
         scene = Scene(envoy, respond=lambda texts: answer(texts[::-1] if "text 0000" in texts else texts))
         envoy.set_servers(scene.service, "http", (1,), settings=GatewaySettings(slots=2, combine=True))
-        assert (await scene.serve(6), scene.sizes) == (0, [3, 3])
+        assert (await scene.serve(6), scene.sizes[0], len(scene.sizes)) == (0, 3, 2)
 
     run(scenario)
 
@@ -231,7 +231,7 @@ def test_calls_grow_on_a_server_whose_time_is_fixed_up_to_the_stated_limit(run):
     async def scenario(envoy):
         scene = Scene(envoy, combine_limit=40)
         await scene.serve(98)
-        assert scene.sizes == [3, 3, 12, 40, 40]
+        assert scene.sizes == [8, 32, 40, 18]
 
     run(scenario)
 
@@ -252,13 +252,13 @@ def test_a_call_stays_within_half_of_a_stated_time(run, setting):
 def test_the_size_of_a_response_bounds_the_next_call_and_is_no_failure(run, is_truncated):
     def respond(texts):
         if is_truncated:
-            return answer(texts, is_truncated=len(texts) > 8)
-        return Response(200, {}, answer(texts).body.ljust(len(texts) * 800_000))
+            return answer(texts, is_truncated=len(texts) > 7)
+        return Response(200, {}, answer(texts).body.ljust(len(texts) * 500_000))
 
     async def scenario(envoy):
         scene = Scene(envoy, respond=respond)
         await scene.serve(22)
-        assert scene.sizes[2:4] == ([12, 4] if is_truncated else [4, 4])
+        assert scene.sizes[:2] == ([8, 3] if is_truncated else [8, 6])
         assert (scene.problems, scene.metrics.failed_combined_calls) == ("", 0)
 
     run(scenario)
@@ -267,9 +267,19 @@ def test_the_size_of_a_response_bounds_the_next_call_and_is_no_failure(run, is_t
 def test_a_call_leaves_the_other_slots_their_share_of_the_waiting_requests(run):
     async def scenario(envoy):
         scene = Scene(envoy, servers=(1, 2))
-        await scene.start(*"abcd")
-        assert scene.sizes == [2, 2]
+        await scene.serve(16)
+        await scene.serve(16)
+        await scene.start(*"abcdefgh")
+        assert scene.sizes[-2:] == [4, 4]
         await asyncio.sleep(4)
+
+    run(scenario)
+
+
+def test_the_first_calls_wait_for_a_queue_with_a_request_for_each_slot(run):
+    async def scenario(envoy):
+        scene = Scene(envoy, servers=(1, 2))
+        assert (await scene.serve(3), await scene.serve(4)) == (0, 2)
 
     run(scenario)
 
@@ -341,10 +351,10 @@ def test_as_many_jobs_wait_for_a_slot_as_its_next_call_can_take(run):
         scene = Scene(envoy)
         envoy.pools.shared.jobs = object()
         windows = []
-        for count in (3, 3, 3):
+        for count in (8, 8):
             await scene.serve(count, headers=lambda _: {"x_trimtab_job": "run"})
             windows.append(scene.service.hold_queue.jobs.per_slot)
-        assert windows == [3, 3, 12]
+        assert windows == [8, 32]
 
     run(scenario)
 
