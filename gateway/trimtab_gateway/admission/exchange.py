@@ -1,8 +1,8 @@
 """The task that runs a hold queue's rounds, and gets slots of the concurrency limit from Redis.
 
-A round runs whenever a waiting request may be able to start, or a slot is freed here or in another gateway. Other
-arrivals and ends are reported in batches. While Redis fails, rounds are decided locally, and a background probe finds
-out when it is back.
+A round runs whenever a request has to wait, or a slot is freed here or in another gateway. Other arrivals and ends
+are reported in batches. While Redis fails, rounds are decided locally, and a background probe finds out when it is
+back.
 """
 
 import asyncio

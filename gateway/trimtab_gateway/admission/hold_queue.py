@@ -230,12 +230,7 @@ class HoldQueue:
             self._release(waiter, home)
             return
         self._plan_wait(waiter, home, rules, now)
-        if self._can_await_next_round(waiter, now):
-            self._awaiting_permits[waiter] = None
-            self.tally.record_hold(waiter)
-            waiter.request.reasons.record_wait(WaitedFor.SLOT, now)
-        else:
-            self._hold(waiter, self._awaiting_permits)
+        self._hold(waiter, self._awaiting_permits)
         self._shed_excess()
 
     def on_first_token(self, waiter: Waiter) -> None:
@@ -481,19 +476,6 @@ class HoldQueue:
         server_seconds = expected_server_seconds(waiter, home, self.pool, rules, mean_seconds=mean_seconds, now=now)
         is_flooding = self._tenants_of(waiter).demand_factor(waiter.tenant, now) > FLOOD_FACTOR
         plan_wait(waiter, rules, server_seconds, self.cold_start_seconds, is_flooding=is_flooding)
-
-    def _can_await_next_round(self, waiter: Waiter, now: float) -> bool:
-        """Return whether a round could neither start nor refuse a combinable request that has just arrived.
-
-        If this gateway holds every slot, only it can free one, which starts a round. The request ahead keeps the
-        periodic rounds going, and has one scheduled for its deadline.
-        """
-        if not (waiter.part and waiter.need is Need.SLOT and self.is_backed_up and self._awaiting_permits):
-            return False
-        ahead = next(reversed(self._awaiting_permits))
-        slots = self.ledger.slots
-        holds_every_slot = all(engine.state.capacity.claims.granted >= slots for engine in self.pool.engines)
-        return holds_every_slot and now < ahead.deadline <= waiter.deadline
 
     def _hold(self, waiter: Waiter, stage: dict[Waiter, None]) -> None:
         """Put a request into one of the two stages of the queue."""

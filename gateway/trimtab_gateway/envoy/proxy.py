@@ -258,12 +258,9 @@ class Proxy:
         """Ask the proxy for the longest wait, because Envoy accepts only one extension for each message."""
         if self._extended_phase != self.phase:
             self._extended_phase = self.phase
-            shared = self.picker.directory.shared
-            deadline = shared.clock.monotonic() + MAX_TOTAL_WAIT_SECONDS
+            deadline = self.picker.directory.shared.clock.monotonic() + MAX_TOTAL_WAIT_SECONDS
             self.picker.wait_deadlines.setdefault(self._expire_wait, deadline)
-            # Only the Envoy that this picker has configured sends whole requests.
-            if not (self.whole_request and shared.has_longest_timeout):
-                self.call.send(replies.extend_timeout(PROXY_TIMEOUT_SECONDS))
+            self.call.send(replies.extend_timeout(PROXY_TIMEOUT_SECONDS))
 
     def restart_timeout(self) -> None:
         """Forget the request's waits, now that it is routed. The response's headers have a timeout of their own."""

@@ -7,9 +7,8 @@ import json
 from typing import Any
 
 from trimtab_gateway.envoy.call_socket import CallSocket
-from trimtab_gateway.envoy.proxy import PROXY_TIMEOUT_SECONDS
 from trimtab_gateway.envoy_config.call_listener import add_call_listener
-from trimtab_gateway.envoy_config.config import EXT_PROC, LUA, EnvoyConfig, extension, lua_filter, named
+from trimtab_gateway.envoy_config.config import EXT_PROC, LUA, EnvoyConfig, extension, lua_filter
 from trimtab_gateway.envoy_config.feature import Feature
 from trimtab_gateway.services.service import Shared
 
@@ -31,9 +30,6 @@ class CombinableRequests(Feature):
         """Add the listener, and tell the filter about the trusted proxies, which a later feature has added."""
         self._write(config, is_on=self._is_on)
         self._shared.call_sender = CallSocket(add_call_listener(config)).send
-        filters = (named(manager["http_filters"], EXT_PROC) for manager in config.connection_managers)
-        timeouts = {each["typed_config"].get("message_timeout") for each in filters}
-        self._shared.has_longest_timeout = timeouts == {f"{PROXY_TIMEOUT_SECONDS}s"}
 
     def refresh(self, config: EnvoyConfig) -> None:
         """Follow the policies."""

@@ -47,7 +47,6 @@ class GrpcStream:
     authority = b""  # the name by which the peer called this server first on the connection
     send_window: int  # bytes that flow control allows us to send
     max_message_bytes: int | None = None  # set while the call expects a body; see `on_oversized_message`
-    coalesces_writes = False  # its messages share one write with all others of this pass of the event loop
 
     def __init__(self) -> None:
         self.headers_sent = False

@@ -67,15 +67,11 @@ class ConnectionWriter(asyncio.Protocol):
         self._pending_frames: list[bytes] = []
         self._send_window = self._initial_send_window = DEFAULT_WINDOW_BYTES
         self._reading = self._is_draining = self._closed = False
-        self._is_flush_scheduled = False
 
     def send(self, stream: GrpcStream, message: bytes) -> None:
         """Send one gRPC message on a stream, buffering whatever flow control does not allow yet."""
         if stream.trailers is not None or stream.stream_id not in self._streams:
             return
-        if stream.coalesces_writes and not self._is_flush_scheduled:
-            self._is_flush_scheduled = True
-            asyncio.get_running_loop().call_soon(self._run_scheduled_flush)
         if not stream.headers_sent:
             stream.headers_sent = True
             self._pending_frames.append(
@@ -241,13 +237,9 @@ class ConnectionWriter(asyncio.Protocol):
         self._blocked_streams.pop(stream, None)
         self._release_budget(stream)
 
-    def _run_scheduled_flush(self) -> None:
-        self._is_flush_scheduled = False
-        self._flush()
-
     def _flush(self) -> None:
-        """Write all queued frames at once, unless more are about to follow. Close an empty, draining connection."""
-        if self._reading or self._is_flush_scheduled or self._closed:
+        """Write all queued frames at once, unless a read is in progress. Close a draining connection that is empty."""
+        if self._reading or self._closed:
             return
         if self._pending_frames:
             self._transport.write(b"".join(self._pending_frames))

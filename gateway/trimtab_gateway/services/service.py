@@ -86,7 +86,6 @@ class Shared:
         follows_ids: whether a random id binds requests to the server that has issued it, also without a profile.
         bindings: which server holds which name, for all services.
         call_sender: sends a combined call through Envoy; None if Envoy is not configured for combining.
-        has_longest_timeout: whether that Envoy waits `PROXY_TIMEOUT_SECONDS` for an answer without being asked.
         has_combining_service: returns whether any service combines requests. Another thread may call it.
         jobs: the queues of HTTP jobs; None without `--jobs`.
         job_operators: who sees their ids on the dashboard, if API keys do not decide that.
@@ -122,7 +121,6 @@ class Shared:
     bindings: Memory = field(default_factory=Memory)
     has_combining_service: Callable[[], bool] = lambda: False
     call_sender: CallSender | None = None
-    has_longest_timeout: bool = False
 
     @property
     def profiles(self) -> Profiles:

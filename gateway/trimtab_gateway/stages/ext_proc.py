@@ -35,7 +35,7 @@ PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
 _NO_LEASE = nullcontext()
 
 
-async def handle(picker: Picker, call: Call) -> None:  # noqa: PLR0915 - all stages on one screen
+async def handle(picker: Picker, call: Call) -> None:
     """Take one request from its headers to the end of its response."""
     with Proxy(picker, call) as proxy:
         request = await proxy.receive_request()
@@ -80,7 +80,6 @@ async def handle(picker: Picker, call: Call) -> None:  # noqa: PLR0915 - all sta
                         admitted = await admit_or_combine(proxy, service, passage, follow_up, body.prompts)
 
                         if isinstance(admitted, Share):
-                            call.coalesces_writes = True  # the other members are answered in the same pass
                             send_share(proxy, service, admitted)
                         else:
                             engine = await follow_up.bind_on_dispatch(admitted)
