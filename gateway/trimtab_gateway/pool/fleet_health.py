@@ -192,6 +192,7 @@ class FleetHealth:
                     server.endpoint
                 )
         for state, (first, *others) in by_state.items():
-            more = f", and so are {len(others)} more" if others else ""
+            verb = "is" if len(others) == 1 else "are"
+            more = f", and so {verb} {len(others)} more" if others else ""
             problems.append(f"{first} is {state}{more}")
         return problems
