@@ -18,6 +18,10 @@ PHONE_WIDTH = 360
 DESKTOP_WIDTH = 1280
 TIMEOUT_SECONDS = 60.0
 POLL_SECONDS = 0.1
+KEYS = {"Tab": (9, ""), "Enter": (13, "\r")}
+"""Each key's code, and the text that it types."""
+SHIFT = 8
+"""The DevTools protocol's bit for this modifier."""
 
 
 class Browser:
@@ -58,6 +62,19 @@ class Browser:
         """Type into the element that has the focus."""
         self._call("Input.insertText", text=text)
         self._call("Input.dispatchKeyEvent", type="keyUp", key=text[-1])
+
+    def press(self, key: str, *, shift: bool = False) -> None:
+        """Press and release one of `KEYS`."""
+        code, text = KEYS[key]
+        event = {"key": key, "windowsVirtualKeyCode": code, "modifiers": SHIFT if shift else 0}
+        self._call("Input.dispatchKeyEvent", type="keyDown", text=text, **event)
+        self._call("Input.dispatchKeyEvent", type="keyUp", **event)
+
+    def reload(self) -> None:
+        """Reload the page, and wait for its content."""
+        self.evaluate("window.isOldPage = true")
+        self._call("Page.reload")
+        self.wait_for("!window.isOldPage && document.querySelector('main > *') !== null")
 
     def wait_for(self, expression: str) -> Any:
         """Return the value of a JavaScript expression once it is not empty."""

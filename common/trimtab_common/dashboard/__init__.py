@@ -10,7 +10,7 @@ CONTENT_TYPES = {
 }
 """A dashboard's files, by their path below its root."""
 
-SHARED_FILES = {"page.css": ["page.css"], "page.js": ["page.js", "idiomorph/idiomorph.min.js", "view.js"]}
+SHARED_FILES = {"page.css": ["page.css"], "page.js": ["page.js", "idiomorph/idiomorph.min.js", "filter.js", "view.js"]}
 """The files of this package that precede a dashboard's own styles and script."""
 
 

@@ -1,8 +1,40 @@
-// Shows a dashboard's content, and keeps the reader's focus, selection and scroll position across refreshes.
+// Shows a dashboard's content, and keeps the reader's focus, selection and scroll position across refreshes and reloads.
 
-const LANDMARKS = "[id], h1, h2, p, li";
+const LANDMARKS = "[id], h1, h2, p, li", NOTES = ".notes > li, .note", FOCUSABLE = 'a[href], button, input, [tabindex="0"]';
+// A number that stands alone, with its unit of time. The digits of a name or an address do not match.
+const QUANTITY = /(?<=^|[\s(])\d[\d,]*(\.\d+)?( (ms|s|min|h|days))?(?=$|[\s%)/]|[.,;:](\s|$))/g;
+const FOCUS_MARGIN = 8; // room for the outline
+const STORAGE_KEY = `trimtab-view:${location.pathname}`;
+const header = document.querySelector("header"), statusText = header.querySelector("[role=status]");
 let shownPlace = null, listPosition = { top: 0, focusedId: "" };
 history.scrollRestoration = "manual"; // the browser would scroll before the content has arrived
+
+// The browser scrolls a focused element to below the header, which is taller when its text wraps.
+new ResizeObserver(() => { document.documentElement.style.scrollPaddingTop = `${header.offsetHeight + FOCUS_MARGIN}px`; }).observe(header);
+
+let viewBeforeReload = loadView();
+addEventListener("pagehide", storeView);
+
+function storeView() {
+  if (shownPlace === null) return;
+  try {
+    sessionStorage.setItem(STORAGE_KEY, JSON.stringify({ place: shownPlace, top: scrollY, listPosition, filterText }));
+  } catch {
+    // The browser blocks storage, so a reload starts at the top.
+  }
+}
+
+// After a reload or a return from another site, restore the filter and the list's position, and return the stored view.
+function loadView() {
+  if (performance.getEntriesByType("navigation")[0]?.type === "navigate") return null;
+  try {
+    const view = JSON.parse(sessionStorage.getItem(STORAGE_KEY));
+    if (view) ({ listPosition, filterText } = view);
+    return view;
+  } catch {
+    return null;
+  }
+}
 
 // Return what the address names after "#/": a service, or "" for the list.
 function currentPlace() {
@@ -16,7 +48,7 @@ function currentPlace() {
 
 // Show a text in the header. Old content is dimmed, so that nobody trusts it.
 function showStatus(text, isOld) {
-  age.textContent = text;
+  if (statusText.textContent !== text) statusText.textContent = text; // a screen reader announces every write
   age.classList.toggle("old", isOld);
   main.classList.toggle("old", isOld);
 }
@@ -24,8 +56,19 @@ function showStatus(text, isOld) {
 // Show the content of a place. Across refreshes, an element is recognised by its id: give one to each row and card.
 function render(place, ...children) {
   const content = h("div", {}, ...children);
+  identifyNotes(content);
   if (place === shownPlace) update(content);
   else navigate(place, content);
+}
+
+// Give each note an id from its wording, so that it stays the same note while its figures change.
+function identifyNotes(content) {
+  const counts = new Map();
+  for (const note of content.querySelectorAll(NOTES)) {
+    const wording = `${note.parentElement.closest("[id]")?.id ?? ""}/${note.textContent.replace(QUANTITY, "0")}`;
+    counts.set(wording, (counts.get(wording) ?? 0) + 1);
+    note.id ||= `note-${counts.get(wording)}/${encodeURIComponent(wording.toWellFormed())}`;
+  }
 }
 
 // Open a service at its top, and the list where the reader left it.
@@ -33,7 +76,9 @@ function navigate(place, content) {
   if (shownPlace === "") listPosition = { top: scrollY, focusedId: document.activeElement?.id };
   shownPlace = place;
   main.replaceChildren(...content.childNodes);
-  scrollTo(0, place ? 0 : listPosition.top);
+  if (viewBeforeReload?.place === place) scrollTo(0, viewBeforeReload.top);
+  else scrollTo(0, place ? 0 : listPosition.top);
+  viewBeforeReload = null;
   if (!place && listPosition.focusedId) document.getElementById(listPosition.focusedId)?.focus({ preventScroll: true });
 }
 
@@ -52,9 +97,11 @@ function update(content) {
   for (const restore of restorers) restore();
 }
 
+// If the focused element is removed, as the last "Show more" is, the one before it takes over, so Tab goes on from there.
 function saveFocus() {
-  const focused = document.activeElement;
-  return () => { if (focused !== document.activeElement) focused?.focus({ preventScroll: true }); };
+  const focused = document.activeElement, focusable = [...document.querySelectorAll(FOCUSABLE)];
+  const candidates = [...focusable.slice(0, Math.max(0, focusable.indexOf(focused))), focused];
+  return () => { if (focused !== document.activeElement) candidates.findLast((node) => node?.isConnected)?.focus({ preventScroll: true }); };
 }
 
 function saveSelection() {
@@ -81,7 +128,9 @@ function saveScrollPosition() {
   return () => {
     const kept = visible.filter(({ node, identity }) => node.isConnected && identify(node) === identity);
     const starting = kept.filter(({ box }) => box.top >= 0); // a container that starts above may have grown there
-    const shifts = (starting.length ? starting : kept).map(({ node, box }) => node.getBoundingClientRect().top - box.top).sort((a, b) => a - b);
+    const typedIn = kept.filter(({ node }) => node.matches("input:focus")); // it stays put while its list changes
+    const anchors = [typedIn, starting].find((group) => group.length) ?? kept;
+    const shifts = anchors.map(({ node, box }) => node.getBoundingClientRect().top - box.top).sort((a, b) => a - b);
     const shift = shifts[shifts.length >> 1];
     if (shift) scrollBy(0, shift);
   };

@@ -24,6 +24,9 @@ from trimtab_controller.report.tick_reporter import TickReporter
 
 POLICY = policy(routing={}, concurrency={"perInstance": 3}, slo={"latency": "1s"})
 KEY = POLICY.key
+OTHERS = [
+    POLICY.model_copy(update={"metadata": POLICY.metadata.model_copy(update={"name": f"m{n}"})}) for n in range(30)
+]
 TWO = [instance("a"), instance("b")]
 FILE = """\
 apiVersion: trimtab/v1
@@ -166,11 +169,43 @@ def test_servers_keep_their_rows_and_the_focus_while_their_weights_change(dashbo
     assert dashboard.browser.evaluate("document.activeElement.id") == "servers"
 
 
+def test_a_filter_narrows_the_list_and_outlasts_a_refresh_and_a_reload(dashboard):
+    dashboard.history.keep([POLICY, *OTHERS])
+    dashboard.open("", 360)
+    dashboard.browser.evaluate("document.getElementById('service-filter').focus()")
+    dashboard.browser.type(" M29")
+    dashboard.refresh()
+    dashboard.browser.press("Tab")
+    assert dashboard.browser.evaluate("document.activeElement.id") == f"to-{OTHERS[29].key}"
+
+    dashboard.browser.reload()
+    assert "1 of 31 shown" in dashboard.text()
+
+    dashboard.browser.evaluate("document.getElementById('service-filter').select()")
+    dashboard.browser.type("<b>.*(")
+    assert "0 of 31 shown" in dashboard.text()
+
+
+@BOTH_PAGES
+def test_a_reload_keeps_the_scroll_position(dashboard, place):
+    dashboard.history.keep([POLICY, *OTHERS])
+    dashboard.open(place, 360)
+    dashboard.browser.evaluate("scrollTo(0, 600)")
+    dashboard.browser.reload()
+    assert dashboard.browser.evaluate("scrollY") == 600
+
+
+def test_the_status_is_not_rewritten_while_the_data_ages(dashboard):
+    assert "data 1 s old" in dashboard.open(KEY)
+    dashboard.browser.evaluate("window.text = statusText.firstChild")
+    dashboard.clock.advance(7)
+    dashboard.refresh()
+    assert "data 8 s old" in dashboard.text()
+    assert dashboard.browser.evaluate("text.isConnected")
+
+
 def test_going_back_from_a_service_returns_to_the_same_place_in_the_list(dashboard):
-    others = [
-        POLICY.model_copy(update={"metadata": POLICY.metadata.model_copy(update={"name": f"m{n}"})}) for n in range(30)
-    ]
-    dashboard.history.keep([POLICY, *others])
+    dashboard.history.keep([POLICY, *OTHERS])
     dashboard.open("")
     dashboard.browser.evaluate(f"scrollTo(0, 900); document.getElementById('to-{KEY}').click()")
     dashboard.browser.wait_for("document.getElementById('back') !== null")

@@ -177,7 +177,7 @@ def test_a_dead_server_gets_one_banner_although_its_model_list_fails_too(gateway
     gateway.loop.run_until_complete(asyncio.wait([discovery]))
     assert f"cannot read the models of {endpoint(1)}: Connection refused" in gateway.services()[0]["problems"]
     service.pool.health.record_probe(service.pool.members.by_endpoint[endpoint(1)], "Connection refused")
-    banners = re.findall("<li>(.*?)</li>", render())
+    banners = re.findall("<li id=[^>]*>(.*?)</li>", render())
     assert [banner for banner in banners if endpoint(1) in banner] == [f"{endpoint(1)} is down (Connection refused)"]
 
 

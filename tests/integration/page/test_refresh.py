@@ -101,6 +101,48 @@ def test_a_service_opens_at_its_top_and_the_list_where_it_was_left(page):
     assert page.evaluate(f"[{TOP_OF_ROW}, document.activeElement.id]") == [top, "job-50"]
 
 
+@pytest.mark.parametrize(
+    "notes",
+    [
+        pytest.param(["new", 'pod-1 "x" took 900 ms', 'pod-2 "x" took 900 ms'], id="a note appears above"),
+        pytest.param(['pod-2 "x" took 900 ms'], id="a note vanishes above"),
+        pytest.param([f'pod-{pod} "x" took 1.20 s' for pod in (0, 3, 2, 1)], id="figures and order change"),
+    ],
+)
+def test_a_selection_stays_in_its_note(page, notes):
+    draw = "render('', h('ul', {{ class: 'notes' }}, {}.map((text) => h('li', {{}}, text))))".format
+    page.evaluate(draw(['pod-1 "x" took 900 ms', 'pod-2 "x" took 900 ms']))
+    page.evaluate(
+        "{ const text = main.querySelectorAll('li')[1].firstChild; getSelection().setBaseAndExtent(text, 0, text, 5) }"
+    )
+
+    page.evaluate(draw(notes))
+
+    assert page.evaluate("[...main.querySelectorAll('li')].map((note) => note.textContent)") == notes
+    assert page.evaluate("String(getSelection())") == "pod-2"
+
+
+def test_shift_tab_keeps_the_focus_below_the_header(page):
+    for _ in range(15):
+        page.press("Tab", shift=True)
+        assert page.evaluate("document.activeElement.getBoundingClientRect().top >= header.offsetHeight")
+    assert page.evaluate("document.activeElement.id") == "job-35"
+
+
+def test_after_the_last_show_more_tab_goes_to_the_first_new_row(page):
+    page.evaluate("drawRows([1, 2]); main.append(h('button', { id: 'more', click: () => drawRows([1, 2, 3, 4]) }))")
+    page.evaluate("byId('filter').remove(); byId('more').focus()")
+
+    page.press("Enter")
+    assert page.evaluate("document.activeElement.id") == "job-2"
+    page.press("Tab")
+    assert page.evaluate("document.activeElement.id") == "job-3"
+
+
+def test_an_unchanged_status_is_not_written_again(page):
+    assert page.evaluate("{ const text = statusText.firstChild; showStatus(text.data, true); text.isConnected }")
+
+
 def test_the_page_is_dimmed_while_its_server_does_not_answer(page):
     assert float(page.evaluate("getComputedStyle(main).opacity")) < 1
 

@@ -39,8 +39,9 @@ function overview(data) {
   const cards = data.services.map((service) => ({ service, notes: cardNotes(service, data.rejected) }));
   cards.sort((a, b) => severity(b.service, b.notes) - severity(a.service, a.notes) || byName(a.service.policy, b.service.policy));
   const hasPolicies = cards.length || Object.keys(data.elsewhere).length;
-  return [noteList(controllerNotes(data)), hasPolicies ? fleetSummary(cards) : h("p", {}, "There are no active policies."),
-    ...cards.map(({ service, notes }) => serviceCard(service, notes, data.now)), ...data.gpu_pools.map(gpuPoolPanel), ...elsewhere(data.elsewhere)];
+  const { matches, field } = filterServices(cards, ({ service }) => service.policy, draw);
+  return [noteList(controllerNotes(data)), hasPolicies ? fleetSummary(cards) : h("p", {}, "There are no active policies."), field,
+    ...matches.map(({ service, notes }) => serviceCard(service, notes, data.now)), ...data.gpu_pools.map(gpuPoolPanel), ...elsewhere(data.elsewhere)];
 }
 
 // List the policies that other controller replicas manage.

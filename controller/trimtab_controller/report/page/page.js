@@ -2,20 +2,28 @@
 
 const REFRESH_MS = 3000, MAX_LABELS = 6;
 let answered = null, showAll = false;
+let draw = () => {}; // shows the last answer again
+
+// The age changes with every refresh, so it stands beside the status, which screen readers announce.
+function showHeader(status, isOld, dataAge = "") {
+  showStatus(status, isOld);
+  document.getElementById("data-age").textContent = dataAge;
+}
 
 // Show the age of the newest metrics, which keeps growing while Prometheus is down although evaluations go on.
 function showDataAge(data) {
   const services = (data.services ?? [data]).filter((service) => service.at);
-  if (!services.length) { showStatus(data.services?.length === 0 ? "" : "waiting for the first evaluation", false); return; }
+  if (!services.length) { showHeader(data.services?.length === 0 ? "" : "waiting for the first evaluation", false); return; }
   age.title = `times are in ${Intl.DateTimeFormat().resolvedOptions().timeZone}`;
   const newest = (field) => Math.max(...services.map((service) => service[field] ?? 0));
   const staleAfter = 3 * Math.min(...services.map((service) => service.interval));
   if (data.now - newest("at") > staleAfter) {
-    showStatus(`Stale data: the last evaluation was ${ago(newest("at"), data.now)}`, true);
+    showHeader("Stale data:", true, `the last evaluation was ${ago(newest("at"), data.now)}`);
   } else if (services.some((service) => service.has_fresh_data)) {
-    showStatus(`data ${Math.round(Math.max(0, data.now - newest("data_at")))} s old`, false);
+    showHeader("live,", false, `data ${duration(Math.max(0, data.now - newest("data_at")))} old`);
   } else {
-    showStatus(newest("data_at") ? `Stale data: the last metrics are from ${ago(newest("data_at"), data.now)}` : "No metrics yet", false);
+    if (newest("data_at")) showHeader("Stale data:", false, `the last metrics are from ${ago(newest("data_at"), data.now)}`);
+    else showHeader("No metrics yet", false);
     age.classList.add("old"); // the page is not dimmed, because its notes are current
   }
 }
@@ -32,28 +40,29 @@ async function readQueues(policy) {
 
 const signpost = (text) => [h("p", {}, text), h("a", { href: "#/", id: "back", class: "soft" }, "← all services")];
 
-// Read the list or one service, and return its content with the data behind it, if there is any.
+// Read the list or one service, and return a function that builds its content, with the data behind it, if there is any.
 async function readPlace(place) {
   const answer = await fetch(place ? `services/${place.split("/").map(encodeURIComponent).join("/")}` : "services", { signal: AbortSignal.timeout(5000) });
-  if (answer.status === 404 && place) return { content: signpost(`There is no active policy ${place}. If its file was rejected, the list of services says why.`) };
+  if (answer.status === 404 && place) return { build: () => signpost(`There is no active policy ${place}. If its file was rejected, the list of services says why.`) };
   if (!answer.ok) throw new Error(`status ${answer.status}`);
   const data = await answer.json();
-  if (data.replica) return { content: signpost(`The replica ${data.replica} manages ${place}.`) };
+  if (data.replica) return { build: () => signpost(`The replica ${data.replica} manages ${place}.`) };
   const queues = place ? await readQueues(place) : null;
-  return { data, content: place ? detail(data, data.now, queues) : overview(data) };
+  return { data, build: () => (place ? detail(data, data.now, queues) : overview(data)) };
 }
 
 async function refresh() {
   const place = currentPlace();
   try {
-    const { data, content } = await readPlace(place);
+    const { data, build } = await readPlace(place);
     if (place !== currentPlace()) return; // the user has navigated away
     answered = Date.now();
-    render(place, ...content);
+    draw = () => render(place, ...build());
+    draw();
     if (data) showDataAge(data);
-    else showStatus("", false);
+    else showHeader("", false);
   } catch (error) {
-    showStatus(answered ? `Trimtab has been unreachable since ${clock(answered / 1000)}` : "Trimtab is unreachable", true);
+    showHeader(answered ? `Trimtab has been unreachable since ${clock(answered / 1000)}` : "Trimtab is unreachable", true);
   }
 }
 

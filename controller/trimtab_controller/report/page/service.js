@@ -17,7 +17,7 @@ function instances(service) {
     ["in flight", "n"], ["requests/s", "n"], ...(hasCache ? [["cache hits", "n"]] : []), ["reason for the weight", "long"]];
   const caption = `Routing is cache-aware, so the weight is not the share of the requests.${service.share_not_measured ? ` The share is not measured: ${service.share_not_measured}.` : ""}`;
   return h("section", { class: "panel" }, h("h2", {}, "Servers"), table(heads, body, "servers", rows.map((row) => row.instance)), service.prefix_aware ? h("p", { class: "caption" }, caption) : null,
-    left > 0 ? h("button", { id: "all", click: () => { showAll = true; refresh(); } }, `Show ${left} more`) : null);
+    left > 0 ? h("button", { id: "all", click: () => { showAll = true; draw(); } }, `Show ${left} more`) : null);
 }
 
 function detail(service, now, queues) {
