@@ -6,6 +6,7 @@
 --     position_us, priority, 1 if deferred}, with the figures of the lane's first request. The lanes that
 --     have waited longest for a start come first
 --   unassigned, rank, count: reply the ids that are in no lane, among `count` at this rank and at both ends
+--   heads, count, lane: reply {id, its payload's first line, ...} for the lane's first requests, up to about 1 MiB
 --   assign, id, lane, id, lane, ...: reply how many of these were still queued
 local call = redis.call
 local own = KEYS[1] .. ':3:'
@@ -62,6 +63,18 @@ local function unassigned(rank, count)
   return ids
 end
 
+local function heads(count)
+  local reply, bytes_left = {}, 1048576 -- copying payloads blocks Redis
+  for _, id in ipairs(call('ZRANGE', own .. 'lane:' .. ARGV[3], 0, count - 1)) do
+    local payload = call('HGET', KEYS[1] .. ':requests', id) or ''
+    reply[#reply + 1] = id
+    reply[#reply + 1] = string.sub(payload, 1, string.find(payload, '\n', 1, true) or 0)
+    bytes_left = bytes_left - #payload
+    if bytes_left <= 0 then break end
+  end
+  return reply
+end
+
 local function assign()
   call('HDEL', lane_of, '') -- start with a write that needs no memory, so that a full Redis can drain
   local count = 0
@@ -69,6 +82,8 @@ local function assign()
     local id, lane = ARGV[i], ARGV[i + 1]
     local due_ms = call('ZSCORE', due, id)
     local position = due_ms and due_ms * 1000 or call('ZSCORE', waiting, id)
+    local old_lane = call('HGET', lane_of, id)
+    if old_lane then call('ZREM', own .. 'lane:' .. old_lane, id) end
     if position then
       call('HSET', lane_of, id, lane)
       call('ZADD', own .. 'lane:' .. lane, position, id)
@@ -79,5 +94,5 @@ local function assign()
   return count
 end
 
-local verbs = {list = list, unassigned = unassigned, assign = assign}
+local verbs = {list = list, unassigned = unassigned, heads = heads, assign = assign}
 return verbs[ARGV[1]](tonumber(ARGV[2]), tonumber(ARGV[3]))

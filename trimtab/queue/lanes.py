@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from itertools import batched
 from math import inf
 from typing import Any
 
@@ -60,7 +61,12 @@ class LaneIndex:
         ids = await self._run_script(script("lanes"), [b"unassigned", b"%d" % rank, b"%d" % count])
         return [each.decode() for each in ids]
 
+    async def read_heads(self, lane: str, count: int) -> dict[str, bytes]:
+        """Return the first line of the payload of up to `count` of a lane's first requests, by their ids."""
+        reply = await self._run_script(script("lanes"), [b"heads", b"%d" % count, lane.encode()])
+        return {request_id.decode(): head for request_id, head in batched(reply, 2, strict=True)}
+
     async def assign(self, lane_by_id: Mapping[str, str]) -> None:
-        """Put queued requests into lanes."""
+        """Put queued requests into lanes, at their positions in the backlog."""
         arguments = [text.encode() for pair in lane_by_id.items() for text in pair]
         await self._run_script(script("lanes"), [b"assign", *arguments])

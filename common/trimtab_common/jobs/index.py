@@ -99,6 +99,10 @@ class JobIndex:
             arguments += (job_id, origin, *_encode_outcome(status))
         await self._write("record", self.queue.settings.result_ttl_seconds, *arguments)
 
+    async def charge(self, size: int) -> None:
+        """Count bytes of a batch's output towards the queue's pause on a full Redis. A negative size returns them."""
+        await self._redis.eval(files(__package__).joinpath("charge.lua").read_bytes(), 1, self._prefix, size)
+
     async def forget_batch(self, batch_id: str) -> None:
         """Remove the entries of a batch's ended lines."""
         for state in ENDED_STATES:
@@ -147,6 +151,10 @@ class JobIndex:
     async def count_ended(self) -> dict[str, int]:
         """Return how many jobs are kept in each final state."""
         return dict(zip(ENDED_STATES, await self._read("counts", "all", *ENDED_STATES), strict=True))
+
+    async def count_for_tenant(self, tenant: str, states: Sequence[str]) -> dict[str, int]:
+        """Return how many of a tenant's jobs are indexed in each of these states."""
+        return dict(zip(states, await self._read("counts", f"tenant={tenant}", *states), strict=True))
 
     async def count_outcomes(self) -> dict[str, int]:
         """Return how often a job has ever reached each final state. The queue counts a failed line as completed."""

@@ -9,10 +9,14 @@ from redis import exceptions as redis_errors
 
 from trimtab.errors import IdReused, QueueFull, QueueUnavailable
 from trimtab_common.jobs.operations import BadSelection
-from trimtab_gateway.jobs.formats import UnknownFormat
+from trimtab_common.jobs.records import UnknownFormat
 from trimtab_gateway.request.answer import error
 
 RETRY_AFTER_SECONDS = 5
+FREE_SPACE_ADVICE = (
+    "Delete results or files, or wait until they expire. An operator can list them with `trimtab queue --list` and "
+    "`trimtab queue --files`, and remove them with --delete."
+)
 LOADING_MESSAGE = "Redis is loading the stored jobs. Try again shortly."
 STORAGE_ERRORS = (QueueUnavailable, redis_errors.RedisError)
 
@@ -63,7 +67,7 @@ def unavailable(message: str) -> ApiError:
 def _explain_storage_error(failure: Exception) -> ApiError:
     """Build the response to a failure of Redis. The background tasks log its cause, which may name addresses."""
     if isinstance(failure, redis_errors.OutOfMemoryError):
-        return full("Redis is at its maxmemory. Delete results or files, or wait until they expire.")
+        return full(f"Redis is at its maxmemory. {FREE_SPACE_ADVICE}")
     if isinstance(failure, redis_errors.BusyLoadingError):
         return unavailable(LOADING_MESSAGE)
     return unavailable("Redis is unavailable. Try again; an Idempotency-Key makes that safe for a job.")

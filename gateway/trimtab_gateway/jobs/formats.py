@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, Self
 
 from multidict import CIMultiDict
 
-VERSION = 1
-"""Of jobs, results, files and batches. A reader ignores fields that it does not know, so adding one keeps it."""
+from trimtab_common.jobs.records import VERSION, UnknownFormat
+
 EXTENDED_VERSION = 2
 """Of a job or result whose body does not follow its first line, which a reader of version 1 must therefore refuse.
 
@@ -27,10 +27,6 @@ RESULT_HEADERS = ("Content-Type", "Content-Encoding", "Location", "Inference-Hea
 STREAM_ERROR = "the server's stream ended with an error event"
 RESULT_HEAD_BYTES = 16_384
 """Holds the first line of any result, even if all of its text is escaped."""
-
-
-class UnknownFormat(ValueError):
-    """The data was not stored by this release or an earlier one."""
 
 
 def to_json(value: Any) -> bytes:

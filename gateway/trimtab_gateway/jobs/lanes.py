@@ -1,4 +1,7 @@
-"""The lane of a job: the jobs of one tenant, model, batch and route pause together. This module is pure."""
+"""The lane of a job: the jobs of one tenant, model, batch and route pause together. This module is pure.
+
+A single job is stored in a lane without a route, and moves to its route's lane only while that is paused.
+"""
 
 import re
 from functools import lru_cache
@@ -6,6 +9,7 @@ from typing import NamedTuple
 from urllib.parse import quote, unquote
 from zlib import crc32
 
+from trimtab_common.jobs.records import UnknownFormat
 from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.profiles.routes import MAX_CACHED_CHARACTERS, Route, find_model_fields
 from trimtab_gateway.request.checkpoint import CheckpointScanner
@@ -40,6 +44,11 @@ class Lane(NamedTuple):
         return Lane(self.tenant, self.model, self.batch)
 
     @property
+    def shared(self) -> Lane:
+        """The lane in which its jobs wait beside those of other routes."""
+        return self._replace(route="")
+
+    @property
     def name(self) -> str:
         """Its name in the queue."""
         return _format_lane(self)
@@ -66,7 +75,16 @@ def lane_of(
     """Return the name of a job's lane. The request must have its body."""
     tenant = request.headers.get(TENANT_HEADER, "").strip()[:MAX_TENANT_CHARACTERS].lower()
     model = _find_model(request, model_field_routes)
-    return Lane(tenant, model, batch, _group_route(request.target), "low" if priority < 0 else "").name
+    route = _group_route(request.target) if batch else ""
+    return Lane(tenant, model, batch, route, "low" if priority < 0 else "").name
+
+
+def route_lane_of(stored_in: Lane, payload: bytes) -> Lane:
+    """Return the lane of a job's route, given at least the first line of its payload."""
+    try:
+        return stored_in._replace(route=stored_in.route or _group_route(StoredRequest.unpack(payload).target))
+    except UnknownFormat:  # the job's attempt reports that
+        return stored_in
 
 
 def _group_route(target: str) -> str:

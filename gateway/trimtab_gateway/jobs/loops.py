@@ -8,9 +8,9 @@ import aiohttp
 
 from trimtab._outage_log import OutageLog
 from trimtab.errors import QueueError
+from trimtab_common.jobs.records import UnknownFormat
 from trimtab_common.open_files import is_out_of_files
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError
-from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.runtime.tasks import is_cancelled
 
 POLL_SECONDS = 0.2

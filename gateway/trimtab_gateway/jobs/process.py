@@ -16,6 +16,7 @@ import uvloop
 from aiohttp import web
 
 from trimtab.errors import QueueFull
+from trimtab_common.jobs.records import BATCH_PREFIX, UnknownFormat
 from trimtab_common.logs import configure
 from trimtab_common.open_files import raise_open_file_limit
 from trimtab_gateway.jobs.api.availability import Availability
@@ -24,9 +25,8 @@ from trimtab_gateway.jobs.api.single import JobApi
 from trimtab_gateway.jobs.batches.api import BatchApi
 from trimtab_gateway.jobs.batches.contents import Contents
 from trimtab_gateway.jobs.batches.runner import BatchRunner
-from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore
+from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.errors import ApiError, translate_errors
-from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.gateway import Gateway
 from trimtab_gateway.jobs.loops import POLL_SECONDS, repeat
 from trimtab_gateway.jobs.migration import WEBHOOK_HOMES, migrate

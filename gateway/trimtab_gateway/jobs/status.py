@@ -5,9 +5,10 @@ from contextlib import suppress
 from typing import Any
 
 from trimtab.queue import Status
+from trimtab_common.jobs.records import UnknownFormat
 from trimtab_common.jobs.summary import summarize
 from trimtab_gateway.envoy_config.job_routes import JOBS_PATH
-from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse, UnknownFormat
+from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
 
 
 def describe_job(job_id: str, status: Status, payload: bytes = b"") -> dict[str, Any]:

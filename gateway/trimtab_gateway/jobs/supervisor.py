@@ -56,9 +56,9 @@ class JobSupervisor:
         """Whether the jobs process has started."""
         return Path(self.options.api_socket).is_socket()
 
-    async def inspect(self) -> dict[str, Any]:
-        """Describe the queues, batches, failures and storage as JSON. May raise `QueueError`."""
-        return await self._monitor.read(self._list_policies()) if self._monitor else {}
+    async def inspect(self, tenant: str | None = None) -> dict[str, Any]:
+        """Describe the queues, batches, failures and storage as JSON, for one tenant or all. May raise `QueueError`."""
+        return await self._monitor.read(self._list_policies(), tenant) if self._monitor else {}
 
     @asynccontextmanager
     async def running(

@@ -74,7 +74,7 @@ class Breaker:
         self._pause(now)
 
     def allow_trial(self) -> None:
-        """End the pause, because the server has been down and is back."""
+        """End the pause, because the server or a peer has been down and is back."""
         self._trial_at = -inf
 
     def _pause(self, now: float) -> None:

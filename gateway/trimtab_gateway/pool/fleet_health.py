@@ -1,6 +1,6 @@
 """The health of a pool's servers, which decides the order in which they are used. This module does no I/O."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from functools import partial
 from itertools import islice
 
@@ -116,6 +116,8 @@ class FleetHealth:
     def update(self, server: Server, now: float) -> None:
         """Derive a server's health state and tier from the latest evidence."""
         health = server.health
+        if health.has_recovered:
+            self._announce_recovery(server, now)
         health.update(now, is_implausibly_fast=self._state.is_implausibly_fast(server.stats))
         if health.state is HealthState.DOWN:
             tier = Tier.DOWN
@@ -138,6 +140,14 @@ class FleetHealth:
         for engine in server.engines:
             is_stalled = engine.name in self._stalled and now < self._stalled_at + STALL_MEMORY_SECONDS
             engine.tier = max(tier, Tier.STALLED) if is_stalled else tier
+
+    def _announce_recovery(self, server: Server, now: float) -> None:
+        """Give the failing servers a trial, since whatever has failed this one may have failed them too."""
+        server.health.has_recovered = False
+        for peer in self._members.servers:
+            if peer.health.is_failing:
+                peer.health.follow_peer()
+                self.update(peer, now)
 
     # Lookups
 
@@ -176,11 +186,11 @@ class FleetHealth:
         others = (each.health for fleet in fleets for each in fleet.serving() if each is not server)
         return list(islice((health for health in others if not health.breaker.is_open), MAX_PEERS))
 
-    def problems(self) -> list[str]:
-        """Describe what is wrong with the membership sources and the servers, for the log."""
-        problems = [source.problem for source in self._members.sources if source.problem]
+    def problems(self, ignored: Container[Server] = ()) -> list[str]:
+        """Describe what is wrong with the servers, apart from the ignored ones."""
+        problems = []
         by_state: dict[str, list[str]] = {}
-        for server in self._members.servers:
+        for server in (each for each in self._members.servers if each not in ignored):
             if server.health.probe_error not in ("", NOT_PROBED):
                 by_state.setdefault(f"down ({server.health.probe_error})", []).append(server.endpoint)
             elif server.is_asleep:

@@ -41,15 +41,19 @@ class Health:
 
     Attributes:
         has_recent_failures: whether several of its requests failed recently, for any client. This decays.
+        has_recovered: whether it has just answered again after several failures. Its fleet resets this.
         probe_error: why the last probe failed; empty if it passed or none was needed.
         needs_probe: whether something has happened that the next probe should look into.
     """
 
     __slots__ = (
+        "_failures_in_a_row",
+        "_has_followed_peer",
         "_stalled_until",
         "_stats",
         "breaker",
         "has_recent_failures",
+        "has_recovered",
         "is_proven",
         "needs_probe",
         "probe_error",
@@ -62,19 +66,35 @@ class Health:
         self._stalled_until = -inf
         self.progress = Progress()
         self.breaker = Breaker()
-        self.has_recent_failures = False
+        self._failures_in_a_row = 0
+        self._has_followed_peer = False
+        self.has_recent_failures = self.has_recovered = False
         self.is_proven = is_proven
         self.needs_probe = not is_proven
         self.probe_error = "" if is_proven else NOT_PROBED
         self.state = HealthState.HEALTHY if is_proven else HealthState.DOWN
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether it awaits a successful request. Its breaker may be closed, because all of its peers fail too."""
+        return self.breaker.is_open or self._failures_in_a_row >= FAULTS_TO_OPEN
+
     def record_probe(self, error: str) -> None:
         """Apply a probe's result. A server that comes back starts without its earlier failures."""
         if self.probe_error and not error:
-            self._stats.forgive_failures()
-            self.breaker.allow_trial()
+            self._allow_trial()
         self.probe_error = error
         self.is_proven = self.is_proven or not error
+
+    def follow_peer(self) -> None:
+        """Allow a trial, because a peer has recovered. Only once in an outage, since that peer may be flapping."""
+        if not self._has_followed_peer:
+            self._has_followed_peer = True
+            self._allow_trial()
+
+    def _allow_trial(self) -> None:
+        self._stats.forgive_failures()
+        self.breaker.allow_trial()
 
     def record_sent(self, route: object, now: float) -> Attempt:
         """Note an inference request. The caller must report it as answered, abandoned or ended."""
@@ -86,6 +106,9 @@ class Health:
     def record_answer(self, attempt: Attempt, now: float) -> None:
         """Note that a successful response has begun."""
         self.progress.record_answer(attempt, now)
+        self.has_recovered |= self.is_failing
+        self._failures_in_a_row = 0
+        self._has_followed_peer = False
         if self.breaker.is_open:
             self.breaker.record_answer()
             self.progress.forget_open_requests()
@@ -103,11 +126,13 @@ class Health:
 
     def record_fault(self, peers: Sequence[Health], now: float) -> None:
         """Note an error for which the server may be to blame."""
+        self._failures_in_a_row += 1
         usual_seconds = next(filter(None, (each.progress.usual_seconds for each in (*peers, self))), 0.0)
         self.breaker.record_fault([peer.breaker for peer in peers], usual_seconds, now)
 
     def record_abandoned(self, attempt: Attempt, peers: Sequence[Health], now: float) -> float:
         """Note that a request was given up, and return the seconds for which the server at least goes on with it."""
+        self._failures_in_a_row += 1
         others = [peer.progress for peer in peers]
         self.breaker.record_end(attempt, now, has_failed=True)
         if self.progress.record_abandoned(attempt, others, now) and not self.breaker.is_open:

@@ -125,7 +125,12 @@ class ModelClient:
         return None
 
     async def read_listing(self, upstream: Upstream, listing: ModelListing) -> dict[str, ModelCard]:
-        """Return the entries of a server's own list of models. Raise `ModelListError` if it gives none."""
+        """Return the entries of a server's own list of models.
+
+        Raises:
+            NoModelList: it lacks the route, which is an optional extension of the KServe protocol.
+            ModelListError: it gives no list for another reason.
+        """
         body = b"" if listing.method == "GET" else b"{}"
         headers = {"Content-Type": "application/json", **bearer(self.key_of(upstream))}
         route = f"{listing.method} {listing.path}"
@@ -135,6 +140,8 @@ class ModelClient:
             )
         except ClientError as error:
             raise ModelListError(f"{route}: {error}") from error
+        if response.status in (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED):
+            raise NoModelList
         entries = read_entries(response.body, listing.field, "name") if response.status == HTTPStatus.OK else None
         if entries is None:
             raise ModelListError(f"{route} returned no list (status {response.status})")

@@ -6,6 +6,7 @@ servers count the call as a request, which would keep an idle service from scali
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 
@@ -296,6 +297,7 @@ class ModelLists:
         if (listing := self._pool.models.profile_of(endpoint).listing) is None:
             return
         try:
-            self._pool.models.record_native_list(endpoint, await self._client.read_listing(upstream, listing))
+            with suppress(NoModelList):
+                self._pool.models.record_native_list(endpoint, await self._client.read_listing(upstream, listing))
         except ModelListError as failure:
             server.error = server.error or str(failure)

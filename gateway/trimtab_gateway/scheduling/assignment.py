@@ -39,6 +39,7 @@ class Assignment:
         was_excess: whether it is a job that the server refused while the gateway was searching for its slots.
         on_stored: called with the id under which the server has stored the response.
         failure: what went wrong after the response's headers, or that the client left before its body.
+        retried_from: the endpoint that the proxy tried first, if it has sent the request again.
         on_finished: called when no more reports about the response can arrive.
     """
 
@@ -70,6 +71,7 @@ class Assignment:
         "on_stored",
         "outcome",
         "rank",
+        "retried_from",
         "status",
         "task",
         "ticket",
@@ -102,6 +104,7 @@ class Assignment:
         self.on_stored: Callable[[str], None] | None = None
         self.on_finished: Callable[[], None] | None = None
         self.failure: Failure | None = None
+        self.retried_from = ""
         self.chosen_by = request.reasons.choices.get(engine)
         budget = engine.pool.state.retry_budget
         budget.deposit()
@@ -157,7 +160,7 @@ class Assignment:
             engine.state.record_sent(self._sent, shows_start=shows_start)
         self.ticket = server.pool.state.open_ticket(engine.stats, prompt, now)
         self._server_metrics = metrics_of(server)
-        self._server_metrics.count_request(self.ticket, self._request.traffic)
+        self._server_metrics.count_request(self.ticket)
 
     def on_response(self, status: int, served_by: str, attempts: int, *, follows_failure: bool = False) -> None:
         """Record the response's status and any retry, and move the request if a different server has answered.
@@ -169,11 +172,12 @@ class Assignment:
         chosen = self._server
         self.status = self.outcome = status
         if attempts > 1:
-            self._metrics.count_failure(Failure.RETRIED, self._request.traffic)
+            self.retried_from = chosen.endpoint
+            self._metrics.failures[Failure.RETRIED] += 1
             if self.may_retry:
                 chosen.pool.state.retry_budget.withdraw()
         if status >= http_status.BAD_REQUEST:
-            self._metrics.count_failure(failure_of(status), self._request.traffic)
+            self._metrics.failures[failure_of(status)] += 1
             warn_of_refused_host(chosen, status)
         may_be_loading = status >= http_status.BAD_REQUEST and chosen.profile.ready is not None
         if attempts > 1 or not status or may_be_loading or status >= http_status.INTERNAL_SERVER_ERROR:
@@ -244,7 +248,7 @@ class Assignment:
             health.record_answer(attempt, self._clock.monotonic())
         else:
             health.record_end(attempt, self._clock.monotonic(), is_fault=False)
-        if was_open:
+        if was_open or health.has_recovered:
             self._update_health()
 
     @property
@@ -305,6 +309,11 @@ class Assignment:
         return self._sample is not None and self._engine.state.capacity.learner.expects_503(self._sample)
 
     @property
+    def request(self) -> Request:
+        """The client's request. For a combined call, this is a copy of its leader's."""
+        return self._request
+
+    @property
     def engine(self) -> Engine:
         """The engine that has the request."""
         return self._engine
@@ -346,7 +355,7 @@ class Assignment:
     def on_stream_failure(self, status: int, failure: Failure) -> None:
         """Record `status` as the outcome of a response that failed after its headers reported success."""
         if self.status and (self.ticket.open or not self._classification.is_inference):
-            self._metrics.count_failure(failure, self._request.traffic)
+            self._metrics.failures[failure] += 1
             self.outcome = status
             self.failure = failure
             self.ticket.release_with_status(status)
@@ -357,7 +366,7 @@ class Assignment:
     def on_unanswered(self) -> None:
         """Record that the client left before the first byte of the response's body."""
         if self.ticket.open:
-            self._metrics.count_failure(Failure.UNANSWERED, self._request.traffic)
+            self._metrics.failures[Failure.UNANSWERED] += 1
             self.failure = Failure.UNANSWERED
             self._server.pool.state.release_unanswered(self.ticket)
             if self._server.stats.last_success_at < self.ticket.started:

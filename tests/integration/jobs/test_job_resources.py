@@ -7,6 +7,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
+import requests
 from redis import Redis
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import JobClient, JobServer
@@ -77,3 +78,15 @@ def test_removed_services_free_their_threads_and_connections_and_can_return(serv
     assert client.result(job).content == b"stored"
     eventually(has_only_the_first_queues)
     eventually(lambda: count_threads() < 25 and len(redis.client_list()) < 35)
+
+
+def test_every_job_that_is_accepted_fits_into_envoys_limits_on_headers(serve, server):
+    gateway = serve(server.url)
+    many = [{f"x-{number}": "a" for number in range(count)} for count in range(78, 92)]
+    large = [{"x-long": "a" * size} for size in range(56_000, 60_000, 250)]
+    outcomes = set()
+    for headers in many + large:
+        headers |= {"Prefer": "respond-async, wait=60"}
+        response = requests.post(f"{gateway.url}/predict", json={}, headers=headers, timeout=PATIENCE_SECONDS)
+        outcomes.add(response.json()["status"] if response.ok else response.status_code)
+    assert outcomes == {"succeeded", 431}

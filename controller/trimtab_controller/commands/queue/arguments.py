@@ -20,9 +20,13 @@ def add_queue_command(commands: argparse._SubParsersAction[argparse.ArgumentPars
     for flag, text in (
         ("--retry", "run failed HTTP jobs again"),
         ("--cancel", "cancel queued or running HTTP jobs"),
-        ("--delete", "erase ended HTTP jobs and their results"),
+        ("--delete", "erase ended HTTP jobs and their results, files or batches"),
     ):
         action.add_argument(flag, nargs="*", action="extend", metavar="ID", help=f"{text}: by id, filter or --all")
+    kind = queue.add_mutually_exclusive_group()
+    for flag, name in (("--files", "file"), ("--batches", "batch")):
+        text = f"list the Batch API's {flag[2:]}, or select them for --delete"
+        kind.add_argument(flag, action="store_const", dest="kind", const=name, help=text)
     states = "queued, running, succeeded, failed, cancelled or expired"
     queue.add_argument("--status", action="append", metavar="STATES", help=f"only jobs that are {states}")
     queue.add_argument("--failed", action="append_const", dest="status", const="failed", help="same as --status failed")

@@ -14,7 +14,7 @@ from trimtab_common.errors import ConfigError, DependencyError, TrimtabError
 from trimtab_common.jobs.operations import MAX_PAGE_JOBS
 from trimtab_common.queue_summary import QueueMeter, QueueSummary
 from trimtab_common.terminal import print_safe
-from trimtab_controller.commands.queue import dead_letters, jobs
+from trimtab_controller.commands.queue import dead_letters, jobs, records
 from trimtab_controller.commands.queue.queues import QueueName, Queues
 from trimtab_controller.commands.queue.text import (
     format_backlog_details,
@@ -40,6 +40,8 @@ def run(arguments: argparse.Namespace, clock: Clock = SYSTEM_CLOCK) -> int:
     try:
         with ExitStack() as closing:
             queues = Queues(arguments, closing)
+            if records.is_requested(arguments):
+                return records.run(queues, arguments)
             names = queues.find()
             if arguments.watch:
                 _watch(queues, names, clock, as_json=as_json)
@@ -104,7 +106,9 @@ def _check_options(arguments: argparse.Namespace) -> None:
     for flag, ids in (("--requeue", arguments.requeue), ("--purge", arguments.purge)):
         if ids is not None and bool(ids) == arguments.all:
             raise ConfigError(f"{flag} needs either ids or --all, as in: trimtab queue POLICY {flag} ID")
-    if _is_about_jobs(arguments):
+    if records.is_requested(arguments):
+        records.check_options(arguments)
+    if _is_about_jobs(arguments) or arguments.kind:
         _check_job_options(arguments)
     elif arguments.all and not arguments.dead_letters and arguments.requeue is None and arguments.purge is None:
         raise ConfigError("--all needs --list, --retry, --cancel, --delete, --dead-letters, --requeue or --purge")

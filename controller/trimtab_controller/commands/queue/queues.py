@@ -6,6 +6,7 @@ import re
 import sys
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,6 +15,7 @@ from trimtab._clock import Clock
 from trimtab.contract import JOBS_QUEUE, Keys
 from trimtab_common.errors import ConfigError, Denied, PolicyError, TrimtabError
 from trimtab_common.jobs.index import JobIndex, count_ended
+from trimtab_common.jobs.records import Records, home_key
 from trimtab_common.policy.default_folder import choose_policy_folder
 from trimtab_common.policy.files import has_policy_files
 from trimtab_common.policy.load import load_paths
@@ -27,6 +29,7 @@ from trimtab_controller.commands.queue.external import ExternalQueues, name_exte
 
 DEFAULT_QUEUE = "model_requests"
 SERVE_HOME = "serve/jobs"
+_OWNERS_KEY = re.compile(r"trimtab:\{([^{}]+)\}:owners")
 _COUNTERS_KEY = re.compile(r"trimtab:\{([^{}]+)\}:queue:(.+):counters", re.DOTALL)
 
 
@@ -157,6 +160,21 @@ class Queues:
         queue = AsyncRequestQueue(name.policy, client, keeper=keeper, name=name.queue)
         closing.push_async_callback(queue.close)
         return JobIndex(queue, client)
+
+    def find_homes(self) -> list[str]:
+        """Return the names under which gateways have stored files and batches. Without SCAN, guess them."""
+        with suppress(Denied), redis_errors():
+            keys = self.redis.scan_iter(home_key("*", "owners"), count=1000)
+            return sorted({match[1] for key in keys if (match := _OWNERS_KEY.fullmatch(key))})
+        namespaces = {policy.partition("/")[0] for policy in self._declared_policies}
+        return sorted({SERVE_HOME, *(f"{namespace}/_jobs" for namespace in namespaces)})
+
+    def open_records(self, home: str, closing: AsyncExitStack) -> Records:
+        """Return the files and batches that are stored under a name."""
+        client = self._topology.asyncio_client(home_key(home))
+        closing.push_async_callback(client.aclose)
+        open_index = cache(lambda policy: self.open_index(QueueName(policy, JOBS_QUEUE), closing))
+        return Records(client, partial(home_key, home), open_index)
 
     def count_ended(self, name: QueueName) -> dict[str, int]:
         """Return how many HTTP jobs a queue keeps in each final state. It is empty for a workers' queue."""

@@ -145,6 +145,20 @@ def format_jobs(jobs: Sequence[Mapping[str, Any]]) -> str:
     return table(header, rows)
 
 
+def format_records(records: Sequence[Mapping[str, Any]]) -> str:
+    """Format one row for each file or batch, with a column for each field."""
+    header = [name.replace("_at", " (UTC)").upper() for name in records[0]]
+    return table(header, [[_format_field(*field) for field in record.items()] for record in records])
+
+
+def _format_field(name: str, value: Any) -> str | None:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if value is None:
+        return None
+    return format_time(value) if name.endswith("_at") else one_line(str(value))
+
+
 def format_running(summary: QueueSummary, running: Sequence[Running]) -> str:
     """Format the jobs of a queue that have been running the longest."""
     rows = [

@@ -80,6 +80,8 @@ def _object_to_results(differences: Differences) -> str:
     if differences.largest <= TOLERANCE:
         return ""
     change = f"it changes the results by more than rounding does ({TOLERANCE:g})"
+    if not differences.largest_alone:  # no request may have gone alone to two servers yet
+        change += ", unless the servers differ from each other; test one at a time to tell"
     return _object_to_noise(differences, differences.largest) or change
 
 

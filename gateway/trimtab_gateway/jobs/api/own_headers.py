@@ -3,6 +3,7 @@
 import re
 from collections.abc import Container, Iterable
 from typing import NamedTuple
+from urllib.parse import unquote
 
 from trimtab_gateway.request.hop_by_hop import HOP_BY_HOP_PATTERN
 
@@ -21,10 +22,11 @@ _CREDENTIAL_NAME = re.compile(
 )
 _CREDENTIAL_VALUE = re.compile(
     r"^(bearer \S+|basic [a-z0-9+/=]{12,}|(sk-|hf_)[\w-]{16,})$|(?<![\w-])eyJ[\w-]+\.[\w-]+\."
-    r"|[?&][\w-]{0,20}(key|token|secret|password)=",
+    r"|[?&#;][\w-]{0,20}(key|token|secret|passw(or)?d|pwd|credential|signature|hmac|jwt)=|[?&#;]([\w-]{0,20}[-_])?sig="
+    r"|://[^/?#@\s]{1,1000}@",
     re.IGNORECASE,
 )
-"""Finds a credential under an unusual name, or in a URL such as the `Referer`."""
+"""Finds a credential under an unusual name, or as the user, password or signature of a URL such as the `Referer`."""
 
 
 class OwnHeaders(NamedTuple):
@@ -39,6 +41,11 @@ def is_text(value: str) -> bool:
     return value.replace("\t", " ").isprintable()
 
 
+def _has_credential(value: str) -> bool:
+    """Return whether a value has a credential, also in a URL that another URL's query holds."""
+    return any(_CREDENTIAL_VALUE.search(text) for text in {value, unquote(value)})
+
+
 def split_own_headers(headers: Iterable[tuple[str, str]], handled: Container[str]) -> OwnHeaders:
     """Keep each header that is text and does not look like a credential. Skip the lower-case names in `handled`."""
     values_by_name: dict[str, list[str]] = {}
@@ -51,7 +58,7 @@ def split_own_headers(headers: Iterable[tuple[str, str]], handled: Container[str
             continue
         if name == "cookie" and not AFFINITY_COOKIE.sub("", "".join(values)).strip("; "):
             continue
-        if _CREDENTIAL_NAME.search(name) or any(_CREDENTIAL_VALUE.search(each) or not is_text(each) for each in values):
+        if _CREDENTIAL_NAME.search(name) or any(_has_credential(each) or not is_text(each) for each in values):
             dropped.append(name[:MAX_NAME_CHARACTERS])
         else:
             kept[name] = ", ".join(values)

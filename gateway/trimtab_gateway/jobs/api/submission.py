@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from hashlib import sha256
@@ -24,6 +24,9 @@ MAX_UPLOADING_BYTES = 256 << 20
 """Bounds the memory for the bodies of all submissions in progress."""
 STALL_SECONDS = 45.0
 """As for other uploads in `envoy.yaml`."""
+MAX_HEADERS = 84
+MAX_HEADER_BYTES = 56 << 10
+"""What a job may store. Envoy accepts 100 headers of 60 KiB in all, and each attempt adds some."""
 CALLER_HEADERS = (SERVICE_HEADER, TENANT_HEADER, ACCESS_HEADER, MODELS_HEADER)
 """With these, a job has the rights of the key that submitted it."""
 KEPT_HEADERS = (
@@ -61,6 +64,17 @@ def client_of(request: web.Request) -> dict[str, str]:
     return {name: value for name, value in headers.items() if value}
 
 
+def check_header_size(target: str, headers: Mapping[str, str]) -> None:
+    """Raise `ApiError` if Envoy would refuse every attempt of a job with this path and these stored headers."""
+    size_bytes = sum(len(text.encode(errors="replace")) for text in (target, *headers, *headers.values()))
+    if len(headers) > MAX_HEADERS or size_bytes > MAX_HEADER_BYTES:
+        message = (
+            f"A job may store {MAX_HEADERS} headers, of {MAX_HEADER_BYTES >> 10} KiB with its path. "
+            f"This one has {len(headers)}, of {size_bytes:,} bytes."
+        )
+        raise ApiError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, "headers_too_large", message)
+
+
 def stalled() -> ApiError:
     """Build the error for an upload that has stopped."""
     return ApiError(HTTPStatus.REQUEST_TIMEOUT, "timeout", f"The upload stalled for {STALL_SECONDS:g} s.")
@@ -90,6 +104,8 @@ class Submissions:
             raise invalid(message, "server_key_required")
         headers = kept_headers(request, self._header_names)
         own = split_own_headers(request.headers.items(), self._header_names)
+        client = own.kept | client_of(request)
+        check_header_size(request.raw_path, client | headers)
         while max(len(body), request.content_length or 0) <= MAX_BODY_BYTES:
             try:
                 async with asyncio.timeout(STALL_SECONDS):
@@ -103,7 +119,7 @@ class Submissions:
                     bytes(body),
                     webhook,
                     origin_of(request),
-                    client=own.kept | client_of(request),
+                    client=client,
                     dropped_headers=own.dropped,
                 )
                 return _with_stable_boundary(stored)

@@ -14,25 +14,21 @@ from typing import Any
 from aiohttp import web
 
 from trimtab.errors import IdReused
+from trimtab_common.jobs.records import BATCH_PREFIX, FILE_PREFIX, Kind, Record
 from trimtab_gateway.jobs.api.caller import authorize_listing, caller_of
 from trimtab_gateway.jobs.api.own_headers import split_own_headers
 from trimtab_gateway.jobs.api.submission import (
     CALLER_HEADERS,
     STALL_SECONDS,
+    check_header_size,
     client_of,
     kept_headers,
     origin_of,
     stalled,
 )
 from trimtab_gateway.jobs.batches.contents import Contents
-from trimtab_gateway.jobs.batches.fields import (
-    Record,
-    describe_batch,
-    describe_file,
-    parse_batch_options,
-    parse_file_options,
-)
-from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, FILE_PREFIX, BatchStore, Kind
+from trimtab_gateway.jobs.batches.fields import describe_batch, describe_file, parse_batch_options, parse_file_options
+from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.batches.uploads import read_form
 from trimtab_gateway.jobs.batches.validation import Validator
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError, invalid, not_found
@@ -119,7 +115,7 @@ class BatchApi:
             finally:
                 if stored.get("id") != file["id"]:
                     with suppress(*STORAGE_ERRORS):  # the chunks also expire
-                        await self._contents.discard(file["id"])
+                        await self._store.discard_file(file["id"])
         return web.json_response(describe_file(stored))
 
     async def _list_files(self, request: web.Request) -> web.Response:
@@ -151,7 +147,7 @@ class BatchApi:
         else:
             if request.transport and not request.transport.is_closing():
                 with suppress(*STORAGE_ERRORS):  # the file then keeps its longer life
-                    await self._store.release_output(file)
+                    await self._store.release_output(file, self._store.keep_seconds)
         return response
 
     async def _delete_file(self, request: web.Request) -> web.Response:
@@ -186,6 +182,8 @@ class BatchApi:
         fields["webhook"] = self._webhooks.check_url(request.headers.get(WEBHOOK_HEADER, ""))
         fields["headers"] = kept_headers(request, (*CALLER_HEADERS, *self._options.kept_headers))
         own = split_own_headers(request.headers.items(), (*fields["headers"], *_NOT_FOR_LINES))
+        client = own.kept | client_of(request)
+        check_header_size(fields["endpoint"], client | fields["headers"])
         owner = caller_of(request, self._options).tenant
         now = int(self._store.clock.time())
         return {
@@ -193,7 +191,7 @@ class BatchApi:
             "id": self._store.new_id(BATCH_PREFIX),
             "owner": owner,
             "origin": origin_of(request),
-            "client": own.kept | client_of(request),
+            "client": client,
             "dropped_headers": own.dropped,
             "idempotency_key": _idempotency_key(request, owner),
             "digest": _digest(fields),

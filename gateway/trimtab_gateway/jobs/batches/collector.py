@@ -4,10 +4,10 @@ from typing import Any
 
 from trimtab.queue import Status
 from trimtab.queue.protocol import MAX_BATCH
+from trimtab_common.jobs.records import Record, lines_by_queue
 from trimtab_common.jobs.summary import PENDING_STATES
-from trimtab_gateway.jobs.batches.fields import Record
 from trimtab_gateway.jobs.batches.output import Entry, error_entry, result_entry
-from trimtab_gateway.jobs.batches.store import BatchStore, lines_by_queue
+from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.formats import StoredResponse
 from trimtab_gateway.jobs.storage.bodies import BodyLost
 from trimtab_gateway.jobs.storage.store import Storage
@@ -93,7 +93,7 @@ class Collector:
         """Store lines of this total size, and delete their jobs."""
         queue = self._storage.jobs(policy)
         await self._store.record(batch_id, entries)
-        await self._store.charge_queue(policy, size)
+        await self._storage.index(policy).charge(size)
         await queue.delete_many(f"{batch_id}.{number}" for number in entries)
 
     async def _build_entry(self, policy: str, status: Status, custom_id: Any, error: LineError) -> Entry:

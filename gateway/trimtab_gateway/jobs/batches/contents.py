@@ -7,10 +7,10 @@ from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
 from http import HTTPStatus
 
 from trimtab.queue.protocol import MAX_BATCH
-from trimtab_gateway.jobs.batches.fields import Record
+from trimtab_common.jobs.records import BATCH_PREFIX, Record, output_file_ids
 from trimtab_gateway.jobs.batches.lines import LineSplitter
 from trimtab_gateway.jobs.batches.output import CHUNK_BYTES, BodyEncoder, RawLine, error_entry, split_chunks
-from trimtab_gateway.jobs.batches.store import BATCH_PREFIX, BatchStore, lines_by_queue, output_file_ids
+from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.errors import ApiError, not_found
 from trimtab_gateway.jobs.formats import BodyFile
 from trimtab_gateway.jobs.storage.bodies import BodyLost, Writer
@@ -117,25 +117,10 @@ class Contents:
         if lines := splitter.split(b""):
             yield lines
 
-    async def discard(self, file_id: str) -> None:
-        """Remove a file, or the chunks of an upload, from Redis."""
-        await self._redis.unlink(*(self._key(kind, file_id) for kind in ("file", "chunks", "results")))
-
     async def delete(self, file: Record) -> None:
-        """Delete a file and free its room. With a batch's last output file, its lines leave the list of jobs."""
-        await self._store.release_output(file)
-        await self.discard(file["id"])
+        """Delete a file, and free its room at once."""
+        await self._store.delete_file(file, self._store.keep_seconds)
         await self.bodies.sweep()
-        if file["purpose"] != "batch_output":
-            return
-        batch = await self._store.read("batch", file["filename"].rpartition("_")[0])
-        if batch is None:
-            return
-        has_output = await self._redis.exists(*(self._key("file", each) for each in output_file_ids(batch["id"])))
-        for policy in lines_by_queue(batch):
-            await self._store.charge_queue(policy, -file["bytes"])
-            if not has_output:
-                await self._storage.index(policy).forget_batch(batch["id"])
 
     async def _find_raw_lines(self, job_ids: Iterable[str]) -> list[bytes | None]:
         """Return what the output files hold of these jobs, so that the files of their results are kept."""

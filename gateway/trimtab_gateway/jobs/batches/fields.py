@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from trimtab.queue.protocol import MAX_DUE_SECONDS
+from trimtab_common.jobs.records import Record
 from trimtab_common.policy.quantity import duration_seconds
 from trimtab_gateway.jobs.batches.usage import describe_usage
 from trimtab_gateway.jobs.errors import invalid
@@ -25,9 +26,6 @@ _BATCH_FIELDS = (
     *("input_file_id", "output_file_id", "error_file_id", "created_at", "expires_at", "in_progress_at"),
     *("finalizing_at", "completed_at", "failed_at", "expired_at", "cancelling_at", "cancelled_at"),
 )
-
-type Record = dict[str, Any]
-"""A stored file or batch."""
 
 
 def describe_file(file: Record) -> dict[str, Any]:

@@ -1,43 +1,21 @@
-"""The records of files and batches in Redis. Only creating one needs free memory.
+"""Creates files and batches in Redis, and advances the batches. `Records` describes the keys.
 
-file:ID, batch:ID            hash: the record. `status` is text, and all other values are JSON
-KIND_index:OWNER, owners     an owner's ids, and the set of the owners
-chunks:FILE, results:FILE    a file's content: a list of chunks, and then a hash of `RawLine`s by their number
-batch_lines:ID               hash: the `custom_id` of each line that is in no output file yet, by its number
-open_batches                 hash: the number of lines of each batch that has a step left
-idempotency:KEY              the id that was created with this key
+Only creating one needs free memory.
 """
 
 import json
 import secrets
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_gateway.jobs.batches.fields import MAX_EXPIRY_SECONDS, Record
+from trimtab_common.jobs.records import UNFINISHED, VERSION, Kind, Record, Records, UnknownFormat, lines_by_queue
+from trimtab_gateway.jobs.batches.fields import MAX_EXPIRY_SECONDS
 from trimtab_gateway.jobs.batches.output import Entry
-from trimtab_gateway.jobs.formats import VERSION, UnknownFormat, to_json
+from trimtab_gateway.jobs.formats import to_json
 from trimtab_gateway.jobs.storage.store import Storage
-
-FILE_PREFIX = "file-"
-BATCH_PREFIX = "batch_"
-UNFINISHED = ("validating", "in_progress", "cancelling")
-IDS_PER_CALL = 100
-"""Read from each index at once. More save round trips in long lists, and are wasted in short ones."""
-
-type Kind = Literal["file", "batch"]
-
-
-def output_file_ids(batch_id: str) -> list[str]:
-    """Return the ids of a batch's output file and error file."""
-    return [f"{FILE_PREFIX}{batch_id.removeprefix(BATCH_PREFIX)}{name}" for name in ("output", "error")]
-
-
-def lines_by_queue(batch: Record) -> dict[str, int]:
-    """Return the number of a batch's lines in each policy's queue. It is empty until the batch is validated."""
-    return batch.get("lines_by_queue") or ({batch["policy"]: batch["total"]} if batch["policy"] else {})
 
 
 def _encode(record: Record) -> list[bytes | str]:
@@ -45,73 +23,23 @@ def _encode(record: Record) -> list[bytes | str]:
     return [each for name, value in record.items() for each in (name, value if name == "status" else to_json(value))]
 
 
-def _decode(fields: dict[bytes, bytes]) -> Record:
-    """Parse a hash. May raise `UnknownFormat`."""
-    if fields.get(b"version") != b"%d" % VERSION:
-        raise UnknownFormat("a later release stored it; upgrade this gateway")
-    return {name.decode(): value.decode() if name == b"status" else json.loads(value) for name, value in fields.items()}
+class BatchStore(Records):
+    """Also writes the records.
 
-
-class BatchStore:
-    """Reads and writes the records."""
+    Attributes:
+        keep_seconds: how long a result is kept.
+    """
 
     def __init__(self, storage: Storage, keep_seconds: float, clock: Clock = SYSTEM_CLOCK) -> None:
-        self.clock = clock
+        super().__init__(storage.redis, storage.key, storage.index, clock)
         self._storage = storage
-        self._redis = storage.redis
-        self._key = storage.key
-        self._keep_seconds = int(keep_seconds)
+        self.keep_seconds = int(keep_seconds)
         self._create_script = self._redis.register_script(Path(__file__).with_name("create.lua").read_bytes())
         self._update_script = self._redis.register_script(Path(__file__).with_name("update.lua").read_bytes())
-        self._charge_script = Path(__file__).with_name("charge.lua").read_bytes()
-        self._release_script = Path(__file__).with_name("release.lua").read_bytes()
 
     def new_id(self, prefix: str) -> str:
         """Return an id that cannot be guessed, and that sorts by its time of creation."""
         return f"{prefix}{int(self.clock.time() * 1e6):014x}{secrets.token_hex(12)}"
-
-    async def read(self, kind: Kind, object_id: str) -> Record | None:
-        """Return a file or a batch, or None if there is none."""
-        fields = await self._redis.hgetall(self._key(kind, object_id)) if object_id.isascii() else None
-        return _decode(fields) if fields else None
-
-    # Lists
-
-    async def scan(
-        self, kind: Kind, owners: Collection[str] | None, after: str, *, is_ascending: bool
-    ) -> AsyncIterator[Record]:
-        """Yield the files or batches of these owners, or of all, after an id. Expired ones leave the index."""
-        if owners is None:
-            owners = await self._storage.read_set("owners")
-        while True:
-            index_of: dict[bytes, str] = {}
-            for index in (self._key(f"{kind}_index", owner) for owner in owners):
-                if is_ascending:
-                    ids = await self._redis.zrangebylex(index, f"({after}" if after else "-", "+", 0, IDS_PER_CALL)
-                else:
-                    ids = await self._redis.zrevrangebylex(index, f"({after}" if after else "+", "-", 0, IDS_PER_CALL)
-                index_of |= dict.fromkeys(ids, index)
-            if not index_of:
-                return
-            for object_id in sorted(index_of, reverse=not is_ascending)[:IDS_PER_CALL]:
-                after = object_id.decode()
-                if record := await self.read(kind, after):
-                    yield record
-                else:
-                    await self._redis.zrem(index_of[object_id], object_id)
-
-    async def read_active(self) -> dict[str, int]:
-        """Return the number of lines of each batch that has a step left, oldest first."""
-        active = await self._redis.hgetall(self._key("open_batches"))
-        return {name.decode(): int(lines) for name, lines in sorted(active.items())}
-
-    async def read_unfinished(self) -> list[Record]:
-        """Return the batches that have not ended, oldest first."""
-        batches = []
-        for batch_id in await self.read_active():
-            with suppress(UnknownFormat):  # the runner reports it
-                batches.append(await self.read("batch", batch_id))
-        return [batch for batch in batches if batch and batch["status"] in UNFINISHED]
 
     async def read_progress(self) -> list[dict[str, Any]]:
         """Describe the unfinished batches for the dashboard."""
@@ -138,7 +66,7 @@ class BatchStore:
 
     async def create_file(self, file: Record, seconds: int | None) -> Record:
         """Finish an upload, and return the file or an earlier one with its idempotency key."""
-        seconds = seconds or self._keep_seconds
+        seconds = seconds or self.keep_seconds
         now = int(self.clock.time())
         return await self._create("file", {**file, "created_at": now, "expires_at": now + seconds}, seconds)
 
@@ -204,29 +132,18 @@ class BatchStore:
         data = (entry.data for entry in entries.values())
         await self.update(batch_id, "in_progress cancelling", "record", to_json(summaries), *data)
 
-    async def charge_queue(self, policy: str, size: int) -> None:
-        """Count bytes of output towards a queue's pause on a full Redis. A negative size gives them back."""
-        prefix = self._storage.jobs(policy).protocol.keys.prefix
-        await self._storage.client(policy).eval(self._charge_script, 1, prefix, size)
-
     async def close_batch(self, batch: Record, status: str) -> None:
         """Publish a batch's output files together with its last status, unless its status has changed."""
-        file_seconds = batch.get("output_seconds") or max(MAX_EXPIRY_SECONDS, self._keep_seconds)
+        file_seconds = batch.get("output_seconds") or max(MAX_EXPIRY_SECONDS, self.keep_seconds)
         awaits_download = int(not batch.get("output_seconds"))
         now = int(self.clock.time())
         await self.update(
             batch["id"], batch["status"], "close", status, now, file_seconds, batch["owner"], awaits_download
         )
 
-    async def release_output(self, file: Record) -> None:
-        """Keep an output file and its batch only as long as a result, unless the batch has set an expiry."""
-        if file.get("is_unfetched"):
-            key = self._key("file", file["id"])
-            await self._redis.eval(self._release_script, 1, key, int(self.clock.time()), self._keep_seconds)
-
     async def retire_batch(self, batch: Record) -> None:
         """Let an ended batch expire, but not before its output files."""
-        seconds = max(batch.get("output_seconds") or 0, self._keep_seconds)
+        seconds = max(batch.get("output_seconds") or 0, self.keep_seconds)
         now = int(self.clock.time())
         await self.update(batch["id"], batch["status"], "retire", seconds, batch.get("idempotency_key", ""), now)
 

@@ -7,8 +7,9 @@ from hashlib import sha256
 from aiohttp import BodyPartReader, web
 from aiohttp.http import HttpProcessingError
 
+from trimtab_common.jobs.records import Record
 from trimtab_gateway.jobs.api.submission import STALL_SECONDS, stalled
-from trimtab_gateway.jobs.batches.fields import FILE_OPTIONS, MAX_FIELD_BYTES, Record, check_known
+from trimtab_gateway.jobs.batches.fields import FILE_OPTIONS, MAX_FIELD_BYTES, check_known
 from trimtab_gateway.jobs.batches.lines import LineSplitter
 from trimtab_gateway.jobs.batches.output import CHUNK_BYTES
 from trimtab_gateway.jobs.errors import invalid, too_large

@@ -5,10 +5,10 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any
 
+from trimtab_common.jobs.records import Record, lines_by_queue
 from trimtab_gateway.jobs.batches.contents import Contents, InputDeleted
-from trimtab_gateway.jobs.batches.fields import Record
 from trimtab_gateway.jobs.batches.lines import BadLine, Line, parse_line
-from trimtab_gateway.jobs.batches.store import BatchStore, lines_by_queue
+from trimtab_gateway.jobs.batches.store import BatchStore
 from trimtab_gateway.jobs.errors import ApiError, full
 from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.gateway import Gateway

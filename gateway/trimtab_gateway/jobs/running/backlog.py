@@ -6,8 +6,9 @@ from math import inf
 from trimtab._clock import Clock
 from trimtab.queue import Job
 from trimtab.queue.lanes import Backlog
+from trimtab_common.jobs.records import UnknownFormat
 from trimtab_gateway.jobs.errors import ApiError
-from trimtab_gateway.jobs.formats import StoredRequest, UnknownFormat
+from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.lanes import Lane
 from trimtab_gateway.jobs.running.history import History
 from trimtab_gateway.jobs.running.turns import find_interleaved

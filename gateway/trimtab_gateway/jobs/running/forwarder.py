@@ -17,11 +17,12 @@ from trimtab._outage_log import OutageLog
 from trimtab.queue import Job
 from trimtab.queue.lanes import Backlog, LaneState
 from trimtab.queue.protocol import completion, failed_result, noted_retry, release
+from trimtab_common.jobs.records import UnknownFormat
 from trimtab_common.jobs.summary import public_id
 from trimtab_gateway.jobs.errors import STORAGE_ERRORS, ApiError
-from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse, UnknownFormat
+from trimtab_gateway.jobs.formats import StoredRequest, StoredResponse
 from trimtab_gateway.jobs.gateway import Gateway, ResultTooLarge
-from trimtab_gateway.jobs.lanes import Lane, parse_lane
+from trimtab_gateway.jobs.lanes import Lane, parse_lane, route_lane_of
 from trimtab_gateway.jobs.loops import POLL_SECONDS
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.running.backlog import BacklogReader
@@ -31,6 +32,7 @@ from trimtab_gateway.jobs.running.outages import Outages, is_last_chance, needs_
 from trimtab_gateway.jobs.running.pauses import TRIAL_SECONDS, Pauses, backoff_seconds
 from trimtab_gateway.jobs.running.rejections import Rejections
 from trimtab_gateway.jobs.running.retries import Kind, Outcome, classify, with_error_text
+from trimtab_gateway.jobs.running.route_lanes import RouteLanes
 from trimtab_gateway.jobs.running.settler import Settler
 from trimtab_gateway.jobs.running.window import Window
 from trimtab_gateway.jobs.storage.bodies import BodyLost, ResultNeverFits
@@ -86,6 +88,7 @@ class Forwarder:
         self._outages = Outages()
         self._rejections = Rejections()
         self._pauses = Pauses(options.outage_seconds)
+        self._route_lanes = RouteLanes(self._queue.lanes, clock)
         self._notice = OutageNotice(policy, self._queue)
         self._settler = Settler(self._queue)
         self._window = Window(policy, self._services)
@@ -175,22 +178,25 @@ class Forwarder:
         await self._notice.update(self._pauses.describe() | obstacles, now)
 
     async def _start(self, state: LaneState, count: int) -> bool:
-        """Take jobs from a lane and send them. Return whether there were any."""
-        lane = parse_lane(state.name)
+        """Take jobs from a lane and send them. Return whether any were started or moved."""
+        stored_in = parse_lane(state.name)
+        if not await self._route_lanes.separate(stored_in, self._pauses.paused_lanes, count):
+            return True
         rank = 0
         # Half of the trials are drawn from the whole lane, so that bad jobs at its head cannot hide the good ones.
-        if self._pauses.record_start(lane, self._clock.monotonic()) and self._random.getrandbits(1):
+        if self._pauses.record_start(stored_in, self._clock.monotonic()) and self._random.getrandbits(1):
             rank = self._random.randrange(state.queued)
         jobs = await self._queue.take_from(state.name, count, rank=rank)
-        state.queued -= count
+        state.queued -= count if jobs else state.queued
         for job in jobs:
+            lane = route_lane_of(stored_in, job.payload)
             self._window.open_jobs[lane] += 1
-            task = asyncio.create_task(self._run(job, lane))
+            task = asyncio.create_task(self._run(job, lane, stored_in))
             self._tasks[task] = job.id
             task.add_done_callback(self._tasks.pop)
         return bool(jobs)
 
-    async def _run(self, job: Job, lane: Lane) -> None:
+    async def _run(self, job: Job, lane: Lane, stored_in: Lane) -> None:
         """Run one attempt, and report it. Its slot is free for the next job while the result is stored."""
         sending = asyncio.create_task(self._send_in_turn(job, lane))
         job.interrupt = partial(asyncio.get_running_loop().call_soon_threadsafe, sending.cancel)
@@ -204,7 +210,7 @@ class Forwarder:
             log.error("jobs: cannot send %s", job.id, exc_info=error)
             await self._settle_failure(job, f"the gateway could not send it: {error}", may_retry=True)
         elif sent := sending.result():
-            await self._conclude(job, lane, *sent)
+            await self._conclude(job, lane, stored_in, *sent)
         else:
             await self._settler.settle(release(job, self._jitter(TRIAL_SECONDS)))
 
@@ -264,7 +270,7 @@ class Forwarder:
         was_received = reply.is_from_server or reply.was_reset
         return _Run(sent_at, outcome, response, reply.server, was_received, reply.is_rejection, reply.lacks_route)
 
-    async def _conclude(self, job: Job, lane: Lane, run: _Run, history: History) -> None:
+    async def _conclude(self, job: Job, lane: Lane, stored_in: Lane, run: _Run, history: History) -> None:
         """Store a job's result, or return the job to the queue."""
         now = self._clock.monotonic()
         attempt = Attempt(job.id, lane, job.attempt, run.server, job.started_at, run.sent_at, now)
@@ -276,8 +282,11 @@ class Forwarder:
             self._rejections.record_success(attempt)
             self._window.record_success(run.sent_at, now)
             await self._store(job, lane, run)
-        elif run.outcome.is_wait and not run.was_received:
-            self._pauses.record_failure(attempt, run.outcome, is_fresh=True, running=self._window.open_jobs[lane])
+            with suppress(*STORAGE_ERRORS):  # `take` logs that
+                await self._route_lanes.merge(stored_in)
+        elif run.outcome.is_wait and not run.was_received:  # no route has a server, so none needs its own lane
+            running = sum(count for each, count in self._window.open_jobs.items() if stored_in in (each, each.shared))
+            self._pauses.record_failure(attempt._replace(lane=stored_in), run.outcome, is_fresh=True, running=running)
             await self._settler.settle(release(job, TRIAL_SECONDS))
         else:
             await self._conclude_failure(job, attempt, run, history)

@@ -54,6 +54,11 @@ class Pauses:
         self._max_seconds = max_seconds
         self._lanes: dict[Lane, _Failures] = {}
 
+    @property
+    def paused_lanes(self) -> set[Lane]:
+        """Those that get only trials."""
+        return {lane for lane, failures in self._lanes.items() if failures.is_paused}
+
     def allowed_starts(self, queued: Collection[Lane], running: Collection[Lane], now: float) -> dict[Lane, float]:
         """Return how many jobs of each lane may start now. Slow trials must not take the slots of other routes."""
         paused = {lane: failures for lane, failures in self._lanes.items() if failures.is_paused and lane in queued}

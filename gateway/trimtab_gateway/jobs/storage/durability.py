@@ -15,7 +15,8 @@ from trimtab_gateway.jobs.storage.body_store import Database
 RECHECK_SECONDS = 5.0
 """How long a reading admits submissions. A shorter time notices a changed Redis sooner, and costs more calls."""
 _REMEDY = (
-    "Set appendonly to yes in Redis's configuration, or give it a replica. "
+    "Set appendonly to yes in Redis's configuration, or give it a replica with automatic failover; "
+    "without that, a restart empties the replica too. "
     "To accept the risk, start the gateway with --jobs-allow-volatile-redis."
 )
 

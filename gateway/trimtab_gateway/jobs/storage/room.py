@@ -36,6 +36,7 @@ PURGE_SECONDS = 1800.0
 """The interval of the rewrites that clear deleted data from that file. Even a slow one then ends within an hour."""
 FIRST_PURGE_SECONDS = 60.0
 """The first comes early, so that restarts cannot keep postponing it, but not while the gateway is starting."""
+OPERATORS_REMEDY = "delete results or files (`trimtab queue --files` lists the files), or add space"
 
 log = logging.getLogger("gateway")
 
@@ -188,7 +189,7 @@ class Room:
         stopped = next((work for work in (Work.START, Work.SUBMISSION) if self._usage.room_bytes(work) < 0), None)
         if stopped:
             effect = "new jobs are refused" + (" and queued jobs wait" if stopped is Work.START else "")
-            self._outage_log.failed("jobs: %s, so %s; delete results or files, or add space", self.shortage, effect)
+            self._outage_log.failed("jobs: %s, so %s; %s", self.shortage, effect, OPERATORS_REMEDY)
         else:
             self._outage_log.succeeded("jobs: the storage has room again")
         if stopped is not Work.START:

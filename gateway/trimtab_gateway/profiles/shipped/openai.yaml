@@ -24,6 +24,7 @@ routes:
     refusesBeforeWork: true # OpenAI's SDKs resend these requests after a 503 too
     match:
       - GET|POST (/v1|/v2)?/responses
+      - POST (/v1|/v2)?/responses/compact
       - POST (/v1|/v2)?/images/(generations|edits|variations)
   - class: inference
     issues: [id]

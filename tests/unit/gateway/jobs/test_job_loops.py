@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from trimtab.errors import QueueUnavailable, RedisFull
+from trimtab_common.jobs.records import UnknownFormat
 from trimtab_gateway.jobs import loops, process
-from trimtab_gateway.jobs.formats import UnknownFormat
 from trimtab_gateway.jobs.options import JobOptions
 
 

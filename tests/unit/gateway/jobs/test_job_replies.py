@@ -11,7 +11,7 @@ from support.hop_by_hop import HOP_BY_HOP
 from trimtab_gateway.envoy_config.job_routes import CAUSE_HEADER
 from trimtab_gateway.jobs.formats import StoredRequest
 from trimtab_gateway.jobs.gateway import Gateway
-from trimtab_gateway.jobs.lanes import Lane, lane_of, parse_lane
+from trimtab_gateway.jobs.lanes import Lane, lane_of, parse_lane, route_lane_of
 from trimtab_gateway.jobs.options import JobOptions
 from trimtab_gateway.jobs.server_pages import ServerPages
 
@@ -154,7 +154,8 @@ def test_a_tunnels_page_is_recognised_although_its_server_has_just_returned():
     ids=["a typo", "another version", "other ids"],
 )
 def test_each_route_has_a_lane(first, second, is_same):
-    assert (lane_of(StoredRequest(first, {}, b"")) == lane_of(StoredRequest(second, {}, b""))) is is_same
+    lanes = {route_lane_of(Lane(), StoredRequest(target, {}, b"").pack()) for target in (first, second)}
+    assert (len(lanes) == 1) is is_same
 
 
 def test_a_stored_lane_without_a_route_keeps_its_name():

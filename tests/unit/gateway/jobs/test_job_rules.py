@@ -2,7 +2,8 @@
 
 import pytest
 
-from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, RESULT_HEADERS, StoredRequest, StoredResponse, UnknownFormat
+from trimtab_common.jobs.records import UnknownFormat
+from trimtab_gateway.jobs.formats import RESULT_HEAD_BYTES, RESULT_HEADERS, StoredRequest, StoredResponse
 from trimtab_gateway.jobs.gateway import Reply
 from trimtab_gateway.jobs.running.retries import Kind, classify
 from trimtab_gateway.jobs.services import Capacity, Presence, Services

@@ -129,3 +129,29 @@ def test_a_new_pod_gets_requests_once_it_accepts_a_connection(run):
         assert {path for number, path in fleet.probes if number == 5} == {None}
 
     run(scenario)
+
+
+@pytest.mark.parametrize("head_start_seconds", [0, 120], ids=["all at once", "one is ejected first"])
+def test_after_an_outage_of_the_whole_service_all_servers_return_as_soon_as_one_answers(run, head_start_seconds):
+    async def scenario(fleet):
+        fleet.failing = {1}
+        await fleet.send(head_start_seconds)
+        fleet.failing = {1, 2, 3}
+        await fleet.send(80)
+        fleet.failing.clear()
+        assert set(await fleet.send(3)) == {1, 2, 3}
+
+    run(scenario)
+
+
+def test_a_peer_that_flaps_gives_an_ejected_server_only_one_extra_trial(run):
+    async def scenario(fleet):
+        fleet.failing = {1}
+        await fleet.send(60)
+        servers = []
+        for _ in range(10):
+            for fleet.failing in ({1, 2}, {1}):
+                servers += await fleet.send(3)
+        assert servers.count(1) <= 6
+
+    run(scenario)

@@ -12,7 +12,7 @@ from trimtab_common.policy.schema import Concurrency
 from trimtab_gateway.pool.apps import GRPC_APP, App
 from trimtab_gateway.pool.health_check import ProbeResult
 from trimtab_gateway.pool.identify import FULL_RATE_SERVERS, INSPECT_SECONDS, Identity
-from trimtab_gateway.pool.model_client import NoModelList
+from trimtab_gateway.pool.model_client import ModelListError, NoModelList
 from trimtab_gateway.profiles.catalog import shipped_profiles
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.runtime.tasks import BackgroundTasks
@@ -398,6 +398,19 @@ def readiness(monkeypatch):
     monkeypatch.setattr("trimtab_gateway.pool.watcher.ask_readiness", ask_readiness)
     monkeypatch.setattr(World, "read_listing", read_listing, raising=False)
     return errors
+
+
+@pytest.mark.parametrize(("error", "is_problem"), [(NoModelList(), False), (ModelListError("status 500"), True)])
+def test_a_kserve_server_without_a_repository_index_is_no_problem(play, readiness, monkeypatch, error, is_problem):
+    async def read_listing(*_):
+        raise error
+
+    async def scene(world):
+        await world.after(10)
+        assert any(service.discovery.problems() for service in world.directory) is is_problem
+
+    monkeypatch.setattr(World, "read_listing", read_listing)
+    play({A: KSERVE}, scene)
 
 
 def test_a_server_whose_port_opens_early_is_down_until_its_profile_shows_it_ready(play, readiness):

@@ -54,6 +54,12 @@ def test_an_own_header_is_stored_and_may_differ_in_a_repeated_submission(name):
         ("x-upstream", "Bearer hush"),
         ("x-identity", "eyJhbGciOi.hush.c2ln"),
         ("referer", "https://app.example/?api_key=hush"),
+        ("x-source", "postgres://user:hush@db.example/a"),
+        ("x-source", "https://a.blob.example/b?sv=1&sig=hush"),
+        ("x-source", "https://s3.example/b?X-Amz-Signature=hush"),
+        ("x-source", "https://cdn.example/b?Expires=1&amp;Signature=hush"),
+        ("x-source", "https://app.example/#access_token=hush"),
+        ("x-source", "https://app.example/?next=https%3A%2F%2Fs3.example%2Fb%3Fsig%3Dhush"),
         ("x-not-text", "hush\x85"),
     ],
 )
@@ -98,3 +104,17 @@ def test_without_keys_a_local_caller_may_not_list_and_is_told_the_flag(path):
     with pytest.raises(ApiError, match="--jobs-operators local") as refusal:
         asyncio.run(route.handler(request))
     assert refusal.value.status == 403
+
+
+@pytest.mark.parametrize(
+    "headers", [{f"x-{number}": "a" for number in range(90)}, {"x-long": "a" * 58_000}], ids=["number", "size"]
+)
+def test_a_job_with_more_headers_than_envoy_accepts_is_refused(headers):
+    with pytest.raises(ApiError) as refusal:
+        read("/predict", headers)
+    assert refusal.value.status == 431
+
+
+@pytest.mark.parametrize("url", ["https://app.example/@ann?design=1", "https://app.example/?to=ann@example.org"])
+def test_a_url_without_a_credential_is_stored(url):
+    assert read("/predict", {"referer": url}).client == {"referer": url}

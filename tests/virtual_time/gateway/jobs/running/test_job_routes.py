@@ -79,3 +79,53 @@ def test_jobs_of_several_routes_start_in_the_order_of_their_arrival(play):
         assert scene.sent == ids
 
     play(story, slots=4)
+
+
+def lane_names(backlog):
+    return [lane.name for lane in backlog.lanes]
+
+
+async def submit_to_many_routes(scene, rounds):
+    paths = [f"/voices/{first}{second}/speak" for first in "abcde" for second in "abcd"]
+    return [each for path in rounds * paths for each in await scene.submit(path=path)]
+
+
+def test_all_routes_share_one_lane_also_while_no_server_is_up(play):
+    async def story(scene):
+        scene.down = set(scene.running)
+        ids = await submit_to_many_routes(scene, 3)
+        await sleep(20)
+        assert lane_names(await scene.queue.lanes.read()) == ["//"]
+        scene.down = set()
+        assert await scene.outcomes(ids, 60) == {200: 60}
+
+    play(story)
+
+
+def test_only_a_paused_route_leaves_the_shared_lane_and_the_others_keep_their_order(play):
+    async def story(scene):
+        await scene.queue.pause()
+        for _ in range(3):
+            await scene.submit(400, path="/other", answer=401)
+        good = await submit_to_many_routes(scene, 2)
+        await scene.queue.resume()
+        assert await scene.outcomes(good[:10], 15) == {200: 10}
+        assert len((await scene.queue.lanes.read()).lanes) <= 2
+        assert await scene.outcomes(good, 45) == {200: 40}
+        assert [each for each in scene.sent if each in good] == good
+
+    play(story, servers=1)
+
+
+def test_after_an_outage_the_routes_return_to_one_lane(play):
+    async def story(scene):
+        scene.fault = 500
+        ids = await submit_to_many_routes(scene, 15)
+        await sleep(20)
+        assert len((await scene.queue.lanes.read()).lanes) > 10
+        scene.fault = None
+        await sleep(60)
+        assert lane_names(await scene.queue.lanes.read()) == ["//"]
+        assert await scene.outcomes(ids, 200) == {200: 300}
+
+    play(story)

@@ -1,6 +1,6 @@
 -- Shorten the life of an output file that has been fetched or is being deleted, and then of its batch. This works at
 -- maxmemory, and does nothing for any other file, or a second time.
--- KEYS[1]: the file's hash. store.py describes the other keys, which have the same hash tag.
+-- KEYS[1]: the file's hash. records.py describes the other keys, which have the same hash tag.
 -- ARGV: the time, and the seconds for which the file is still kept.
 local call = redis.call
 local home, id = string.match(KEYS[1], '^(.*:)file:(.*)$')
