@@ -24,8 +24,11 @@ routes:
     refusesBeforeWork: true # OpenAI's SDKs resend these requests after a 503 too
     match:
       - GET|POST (/v1|/v2)?/responses
-      - POST (/v1|/v2)?/responses/compact
       - POST (/v1|/v2)?/images/(generations|edits|variations)
+  - class: inference
+    refusesBeforeWork: true
+    match: ["POST (/v1|/v2)?/responses/compact"]
+    prompt: { fields: [instructions, input] }
   - class: inference
     issues: [id]
     startsTask: true

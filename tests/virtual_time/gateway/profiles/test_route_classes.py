@@ -19,7 +19,7 @@ ROLES = {
 ROUTES = [
     ("vllm", "POST /v1/audio/speech", "inference"),
     ("vllm", "POST /v1/systemone", "inference"),
-    ("ollama", "POST /v1/responses/compact", "inference"),
+    ("openai", "POST /v1/responses/compact", "inference"),
     ("vllm", "GET /v1/audio/voices", "cheap"),
     ("vllm", "GET /tokenizer_info", "cheap"),
     ("vllm", "GET /v1/videos", "listing"),

@@ -400,8 +400,9 @@ def readiness(monkeypatch):
     return errors
 
 
+@pytest.mark.usefixtures("readiness")
 @pytest.mark.parametrize(("error", "is_problem"), [(NoModelList(), False), (ModelListError("status 500"), True)])
-def test_a_kserve_server_without_a_repository_index_is_no_problem(play, readiness, monkeypatch, error, is_problem):
+def test_a_kserve_server_without_a_repository_index_is_no_problem(play, monkeypatch, error, is_problem):
     async def read_listing(*_):
         raise error
 
