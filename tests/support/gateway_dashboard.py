@@ -41,6 +41,21 @@ class Dashboard(Pools):
             fleet.play(5, rps, seed=len(fleet.calls), **options)
         self.pass_time(0)
 
+    def route(self, headers=None, **body):
+        return self.count_when_finished(super().route(headers, **body))
+
+    def count_when_finished(self, assignment):
+        """Record an assignment's end for its service, as the handler does."""
+        outcomes = self.shared.outcomes[assignment.engine.pool.policy]
+        started_at = assignment.ticket.started
+
+        def record():
+            facts = Facts(arrived_at=started_at, routed_at=started_at, assignment=assignment, status=assignment.status)
+            outcomes.record(assignment.request, facts, self.clock.monotonic())
+
+        assignment.on_finished = record
+        return assignment
+
     def end_request(self, service, path, *, status=200, wait_seconds=0.0, tenant="", model=""):
         """Record a request that has waited for a slot, and has then taken half a second on a server."""
         headers = {":method": "POST", ":path": path, "x-trimtab-tenant": tenant}
@@ -58,7 +73,7 @@ class Dashboard(Pools):
         """Run one attempt of a stored job."""
         request = Request({":method": "POST", ":path": "/predict"}, has_body=True)
         request.traffic = JOB
-        answer(service.scheduler.assign(request, {}), status)
+        answer(self.count_when_finished(service.scheduler.assign(request, {})), status)
 
     def while_running(self, read, *arguments, **options):
         return self.loop.run_until_complete(asyncio.to_thread(read, *arguments, **options))

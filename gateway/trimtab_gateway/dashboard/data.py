@@ -1,11 +1,9 @@
-"""The dashboard's figures. Recent values are the difference between a counter and an earlier sample of it."""
+"""The dashboard's figures of each service, as one viewer may see them."""
 
 import asyncio
-import re
-from collections import Counter, defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import filterfalse
 from math import inf
 from typing import Any
 
@@ -13,39 +11,26 @@ from trimtab.contract import Admission
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.waiter import Gate, Need, Waiter, YieldReason
 from trimtab_gateway.dashboard.bottleneck import Bottleneck, Diagnosis, EngineLoad, diagnose
-from trimtab_gateway.dashboard.fleet import is_unidentified
+from trimtab_gateway.dashboard.fleet import find_unidentified
+from trimtab_gateway.dashboard.history import History
 from trimtab_gateway.dashboard.jobs import JobFigures
-from trimtab_gateway.dashboard.model_loads import ModelLoads, describe_loads
 from trimtab_gateway.dashboard.recent_requests import describe_requests
-from trimtab_gateway.dashboard.traffic import (
-    QUANTILE,
-    EngineWork,
-    Latency,
-    Sample,
-    TrafficSummary,
-    measure_traffic,
-    read_work,
-    subtract_counts,
-)
-from trimtab_gateway.engines.reading import EngineReading
-from trimtab_gateway.pool.health import HealthState
-from trimtab_gateway.pool.load import load_of, load_of_engine
+from trimtab_gateway.dashboard.servers import describe_servers, describe_shared_load, sort_servers
+from trimtab_gateway.dashboard.traffic import QUANTILE, EngineWork, Sample, TrafficSummary, Window, measure_traffic
+from trimtab_gateway.dashboard.viewer import EVERYONE, Viewer
+from trimtab_gateway.pool.load import load_of_engine
 from trimtab_gateway.pool.server import Engine, Server, Tier
 from trimtab_gateway.request.traffic import JOB
-from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, metrics_of
+from trimtab_gateway.scheduling.metrics import Failure
 from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.request_counts import REFUSALS, SUCCEEDED, RequestCounts
 from trimtab_gateway.services.service import Service
 
-WINDOW_SECONDS = 60.0
-"""The period that the figures cover. A longer one gives steadier figures, which follow a change later."""
-SAMPLE_SECONDS = 10.0
-"""The step in which the window moves. A shorter one keeps more samples in memory."""
-HISTORY_POINTS = 90
-"""The samples that the charts show for a service, which cover 15 minutes."""
 MAX_MODELS = 20
 """The model names that are listed for a service, which may have thousands of adapters."""
 MAX_YIELDING_ROWS = 10
 """The yielding tenants and kinds of request that are listed for a service."""
+HIDDEN_PROBLEM = "the service has a problem that only a key with `admin` can read"
 
 
 class DashboardData:
@@ -54,16 +39,13 @@ class DashboardData:
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
         self._clock = directory.shared.clock
-        self._samples: deque[tuple[float, dict[Service, Sample]]] = deque(
-            [(self._clock.monotonic(), {})], maxlen=round(WINDOW_SECONDS / SAMPLE_SECONDS) + 1
-        )
-        self._history: dict[Service, deque[tuple[float, TrafficSummary]]] = {}
+        self._history = History(directory)
         self.jobs = JobFigures(self._clock)
 
     @contextmanager
     def sampling(self) -> Iterator[None]:
         """Sample the counters at regular intervals, until the block ends."""
-        tasks = [asyncio.create_task(self._sample_regularly())]
+        tasks = [asyncio.create_task(self._history.run())]
         if self._directory.shared.jobs is not None:
             tasks.append(asyncio.create_task(self.jobs.follow(self._directory.shared.jobs)))
         try:
@@ -72,98 +54,115 @@ class DashboardData:
             for task in tasks:
                 task.cancel()
 
-    async def _sample_regularly(self) -> None:
-        """Add a sample of each service at each interval, and let requests run between two services."""
-        while True:
-            await asyncio.sleep(SAMPLE_SECONDS)
-            sampled_at = self._clock.monotonic()
-            samples = {}
-            history = {}
-            for service in self._directory.all_services:
-                samples[service] = self._sample(service)
-                traffic = measure_traffic(*self._counted_since(-1, service, samples[service]))
-                history[service] = self._history.get(service) or deque(maxlen=HISTORY_POINTS)
-                history[service].append((self._clock.time(), traffic))
-                await asyncio.sleep(0)
-            self._samples.append((sampled_at, samples))
-            self._history = history
-
-    def _sample(self, service: Service) -> Sample:
-        """Copy a service's counters."""
-        pool = service.pool
-        totals = {server: metrics_of(server) for server in pool.members.by_endpoint.values()}
-        return Sample(
-            servers={server: metrics.copy() for server, metrics in totals.items() if metrics.requests},
-            engines={engine: read_work(engine) for server in totals for engine in server.engines},
-            refused=self._refused(service),
-            failures=service.scheduler.metrics.failures.copy(),
-            job_failures=service.scheduler.metrics.job_failures.copy(),
-            wait_seconds=service.hold_queue.counters.wait_seconds.copy(),
-            ttft_seconds=service.scheduler.metrics.ttft_seconds.copy(),
-            latency=_read_latency(service),
-            model_loads={
-                server: ModelLoads(cache.loads, cache.load_seconds)
-                for server in totals
-                if (cache := server.model_cache).loads
-            },
-        )
-
-    def _counted_since(self, index: int, service: Service, present: Sample) -> tuple[Sample, float]:
-        """Return what has been counted since one of the stored samples, and that sample's age in seconds."""
-        sampled_at, samples = self._samples[index]
-        return present.since(samples.get(service) or Sample()), self._clock.monotonic() - sampled_at
-
-    def _refused(self, service: Service) -> Counter[str]:
-        """Return a service's refused requests since its start, by reason."""
-        refused = Counter({str(reason): count for reason, count in service.hold_queue.counters.refused.items()})
-        refused["buffer_full"] = self._directory.proxy_buffers.refused[service.policy]
-        return refused
-
-    def services(self) -> Iterator[dict[str, Any]]:
+    def services(self, viewer: Viewer = EVERYONE) -> Iterator[dict[str, Any]]:
         """Yield each service's description as JSON, with None for what has not been measured."""
-        for service in sorted(self._directory.all_services, key=lambda service: service.policy):
-            present = self._sample(service)
-            counted, window_seconds = self._counted_since(0, service, present)
-            # The newest sample may be only a moment old.
-            latest, latest_seconds = self._counted_since(max(len(self._samples) - 2, 0), service, present)
-            traffic = measure_traffic(latest, latest_seconds)
+        visible = viewer.list_services(self._directory)
+        in_flight = self._count_in_flight(viewer.tenant) if viewer.tenant is not None else Counter()
+        for service, models in visible.items():
             pool = service.pool
-            models = sorted(pool.models.cards())
-            servers = _describe_servers(service, counted, window_seconds, self._clock.monotonic())
+            prefill_policy = service.prefill.pool.policy if service.prefill and viewer.models is None else None
             yield {
                 "policy": service.policy,
-                "window_seconds": window_seconds,
+                "names": self._list_names(service, viewer),
                 "llm": pool.settings.llm,
                 "prefix_aware": pool.settings.prefix_aware,
                 "asleep": pool.members.is_asleep,
+                "bypassed": service.is_bypassed,
                 "models": models[:MAX_MODELS],
                 "model_count": len(models),
-                "swaps": {"load_seconds": pool.load_time.seconds} if pool.swaps_models else None,
                 "slo": _describe_slo(service.hold_queue.terms.stated_rules),
-                "problems": service.describe()[1],
-                "combining_obstacles": service.combiner.list_obstacles(),
-                "queue": _describe_queue(service.hold_queue, counted),
-                "sent": counted.client_requests,
-                "failures": subtract_counts(counted.failures, counted.job_failures),
-                "job_attempts": {"sent": counted.job_attempts, "failures": counted.job_failures},
-                "requests": describe_requests(service.outcomes, pool.models.cards(), self._clock),
-                "servers": servers,
                 "role": _find_role(service),
-                "prefill_policy": service.prefill.pool.policy if service.prefill else None,
-                "bottleneck": _diagnose(service, latest, latest_seconds)._asdict() if pool.settings.llm else None,
-                "traffic": traffic._asdict(),
-                "violated": _find_violations(service.hold_queue.terms.stated_rules, latest, traffic),
-                "engines_reporting_tokens": len(latest.reported_work()),
-                "history": _describe_history(self._history.get(service, ())),
+                "prefill_policy": prefill_policy,
+                **self._describe_traffic(service, viewer, in_flight),
             }
 
+    def _list_names(self, service: Service, viewer: Viewer) -> list[str]:
+        """Return the names that select a service in a path. An alias may be that of a model which a key lacks."""
+        aliases = (name for name, each in self._directory.aliases.items() if each is service and viewer.models is None)
+        return [*self._directory.names_of(service), *self._directory.given_names_of(service), *aliases]
 
-def _read_latency(service: Service) -> Latency | None:
-    """Copy the latencies of a service's clients. A prefill service has no clients of its own."""
-    if service.hold_queue.decode_queues:
-        return None
-    outcomes = service.outcomes
-    return Latency(outcomes.latency_seconds.copy(), outcomes.wait_seconds.copy(), outcomes.server_seconds.copy())
+    def _count_in_flight(self, tenant: str) -> Counter[Server]:
+        """Return how many of a tenant's requests each server has."""
+        assignments = self._directory.shared.assignments.values()
+        return Counter(each.engine.server for each in assignments if each.request.key_tenant == tenant)
+
+    def _describe_traffic(self, service: Service, viewer: Viewer, in_flight: Mapping[Server, int]) -> dict[str, Any]:
+        """Describe the viewer's requests. The load that tenants share is only for a viewer of all."""
+        tenant = viewer.tenant
+        window, latest = self._history.read_windows(service, tenant)
+        counts = window.requests
+        totals = self._history.read_totals(service, tenant)
+        traffic = measure_traffic(latest)
+        unidentified = find_unidentified(self._directory, service)
+        servers = sort_servers(each for each in service.pool.members.by_endpoint.values() if each not in unidentified)
+        shared: dict[str, Any] = {}
+        loads = [{"in_flight": in_flight.get(server, 0)} for server in servers]
+        if window.counted and latest.counted:
+            shared = _describe_shared(service, latest.counted, latest.seconds)
+            loads = describe_shared_load(service, servers, window.counted, window.seconds, self._clock.monotonic())
+        return {
+            "tenant": tenant,
+            "window_seconds": window.seconds,
+            "problems": [*_list_problems(service, tenant, unidentified), *_list_unanswered(window)],
+            "queue": _describe_queue(service.hold_queue, window, viewer),
+            "sent": counts.requests,
+            "failures": _select_failures(counts.results),
+            "retried": counts.retried.total(),
+            "totals": {"requests": totals.requests, "failed": totals.failed, "refused": totals.refused.total()},
+            "combining": _describe_combining(counts, totals) if service.pool.settings.combine else None,
+            "job_attempts": {"sent": counts.job_results.total(), "failures": _select_failures(counts.job_results)},
+            "requests": describe_requests(service.outcomes, service.pool.models.cards(), self._clock, tenant),
+            "servers": [
+                row | load for row, load in zip(describe_servers(service, servers, counts), loads, strict=True)
+            ],
+            "traffic": traffic._asdict(),
+            "violated": _find_violations(service.hold_queue.terms.stated_rules, latest, traffic),
+            "history": self._history.describe_charts(service, tenant),
+            **shared,
+        }
+
+
+def _describe_shared(service: Service, counted: Sample, seconds: float) -> dict[str, Any]:
+    """Describe what all tenants' requests have a part in."""
+    pool = service.pool
+    return {
+        "swaps": {"load_seconds": pool.load_time.seconds} if pool.swaps_models else None,
+        "combining_obstacles": service.combiner.list_obstacles(),
+        "bottleneck": _diagnose(service, counted, seconds)._asdict() if pool.settings.llm else None,
+        "engines_reporting_tokens": len(counted.reported_work()),
+    }
+
+
+def _select_failures(results: Mapping[str, int]) -> dict[str, int]:
+    """Return the counts of all results but success."""
+    return {result: count for result, count in results.items() if result != SUCCEEDED}
+
+
+def _describe_combining(counts: RequestCounts, totals: RequestCounts) -> dict[str, int]:
+    """Describe the combined calls, and the requests that they have answered."""
+    return {
+        "requests": counts.combined,
+        "calls": counts.combined_calls,
+        "failed_calls": counts.failed_combined_calls,
+        "total_requests": totals.combined,
+    }
+
+
+def _list_problems(service: Service, tenant: str | None, unidentified: Collection[Server]) -> list[str]:
+    """Return a service's problems. A tenant reads only those known to name no other tenant's requests or services."""
+    _, problems = service.describe(unidentified)
+    if tenant is None:
+        return problems
+    of_servers = service.pool.health.server_problems(unidentified)
+    has_hidden = bool(set(problems).difference(of_servers, service.combiner.list_problems()))
+    return [*of_servers, *service.combiner.list_problems(tenant), *([HIDDEN_PROBLEM] if has_hidden else [])]
+
+
+def _list_unanswered(window: Window) -> list[str]:
+    """Return the problem of clients that gave up, which is all that shows if every server hangs."""
+    if not (unanswered := window.requests.results[Failure.UNANSWERED]):
+        return []
+    return [f"{unanswered:,} of {window.requests.requests:,} recent requests got no answer before their client left"]
 
 
 def _find_role(service: Service) -> str | None:
@@ -204,41 +203,39 @@ def _measure_load(engine: Engine, work: EngineWork, seconds: float) -> EngineLoa
     return EngineLoad(load_of_engine(engine.state), work.itl_seconds, input_tokens / steps if steps else 0.0)
 
 
-def _find_violations(rules: Admission | None, counted: Sample, traffic: TrafficSummary) -> list[str]:
+def _find_violations(rules: Admission | None, window: Window, traffic: TrafficSummary) -> list[str]:
     """Return the fields of the traffic that are above a stated target."""
     if rules is None:
         return []
+    counted = window.counted
     verdicts = {
-        "ttft_seconds": counted.ttft_seconds.exceeds(QUANTILE, rules.first_token_seconds or inf),
+        "ttft_seconds": counted and counted.ttft_seconds.exceeds(QUANTILE, rules.first_token_seconds or inf),
         "itl_seconds": (traffic.itl_seconds or 0.0) > (rules.inter_token_seconds or inf),
-        "latency_seconds": counted.latency_seconds().exceeds(QUANTILE, rules.response_seconds or inf),
+        "latency_seconds": window.latency_seconds().exceeds(QUANTILE, rules.response_seconds or inf),
     }
     return [name for name, is_violated in verdicts.items() if is_violated]
 
 
-def _describe_history(points: Sequence[tuple[float, TrafficSummary]]) -> dict[str, list[float | None]]:
-    """Return the times of the charts' points, and a list of values for each field of the traffic."""
-    columns = {name: [traffic[index] for _, traffic in points] for index, name in enumerate(TrafficSummary._fields)}
-    return {"at": [at for at, _ in points], **columns}
-
-
-def _describe_queue(queue: HoldQueue, counted: Sample) -> dict[str, Any]:
-    """Describe the requests that wait now, and those that were recently admitted or refused."""
+def _describe_queue(queue: HoldQueue, window: Window, viewer: Viewer) -> dict[str, Any]:
+    """Describe the viewer's requests that wait now, and those that were recently admitted or refused."""
+    waiting = [
+        each for group in queue.tally.waiting.values() for each in group if viewer.covers(each.request.key_tenant)
+    ]
     return {
-        "waiting": len(queue),
-        "waiting_jobs": len(queue.tally.waiting[JOB]),
-        "refused": counted.refused,
-        "yielding": _describe_yielding(queue),
-        "mean_wait_seconds": counted.wait_seconds.mean(),
+        "waiting": len(queue) if viewer.tenant is None else sum(each.traffic is not JOB for each in waiting),
+        "waiting_jobs": sum(each.traffic is JOB for each in waiting),
+        "refused": {reason: window.requests.refused[reason] for reason in REFUSALS},
+        "yielding": _describe_yielding(queue, viewer),
+        "mean_wait_seconds": window.counted.wait_seconds.mean() if window.counted else None,
     }
 
 
-def _describe_yielding(queue: HoldQueue) -> list[dict[str, Any]]:
+def _describe_yielding(queue: HoldQueue, viewer: Viewer) -> list[dict[str, Any]]:
     """Describe who may use only spare capacity, why, and what most of their waiting requests wait for."""
     gates: dict[tuple[str, str | None], Counter[Gate | None]] = defaultdict(Counter)
-    if any(queue.tally.low_priority_requests):
+    if viewer.tenant is None and any(queue.tally.low_priority_requests):
         gates[YieldReason.LOW_PRIORITY, None] = Counter()
-    for waiter in queue.waiters:
+    for waiter in (each for each in queue.waiters if viewer.covers(each.request.key_tenant)):
         if waiter.traffic is JOB:
             gates["job", None][waiter.gate] += 1
         elif waiter.yield_reason is YieldReason.FLOOD:
@@ -267,55 +264,3 @@ def _describe_slo(rules: Admission | None) -> dict[str, float | None] | None:
         "itl_seconds": rules.inter_token_seconds,
         "latency_seconds": rules.response_seconds,
     }
-
-
-def _row_order(server: Server) -> tuple[bool, str]:
-    """Return a key that sorts unhealthy servers first, and `gpu-2` before `gpu-10`."""
-    return _is_well(server), re.sub(r"\d+", lambda number: number[0].zfill(5), server.endpoint)
-
-
-def _describe_servers(service: Service, counted: Sample, window_seconds: float, now: float) -> list[dict[str, Any]]:
-    """Describe a service's servers and their recent traffic, with the unhealthy ones first."""
-    servers = sorted(filterfalse(is_unidentified, service.pool.members.by_endpoint.values()), key=_row_order)
-    recent = {server: counted.servers.get(server, NO_REQUESTS) for server in servers}
-    total_requests = sum(metrics.requests for metrics in recent.values())
-    slowdowns = service.pool.slowdowns(now) if service.pool.settings.prefix_aware else {}
-    return [
-        {
-            "endpoint": server.endpoint,
-            "description": server.description,
-            "health": server.health.state.value if server.address else None,
-            "probe_error": server.health.probe_error,
-            "starting": server.tier is Tier.STARTING,
-            "unweighted": server.tier in (Tier.UNWEIGHTED, Tier.ASLEEP),
-            "ranks": len(server.engines) if len(server.engines) > 1 else None,
-            "slowdown": slowdowns.get(server.endpoint),
-            "in_flight": server.stats.in_flight,
-            "load": _describe_load(load_of(server)),
-            "engines": [_describe_load(load_of_engine(e.state)) for e in server.engines if service.pool.settings.llm],
-            "capacity": [engine.state.slot_usage._asdict() for engine in server.engines],
-            "swaps": describe_loads(server, counted.model_loads.get(server, ModelLoads()), window_seconds),
-            "load_problem": service.poller.problem_of(server),
-            "requests": metrics.requests,
-            "share": metrics.requests / total_requests if total_requests else None,
-            "cache_hit_rate": metrics.cached_bytes / metrics.prompt_bytes if metrics.prompt_bytes else None,
-            "ttft_seconds": _summarize(metrics.ttft_seconds),
-            "latency_seconds": _summarize(metrics.latency_seconds),
-        }
-        for server, metrics in recent.items()
-    ]
-
-
-def _describe_load(load: EngineReading) -> dict[str, float | None]:
-    """Describe the state of an engine, or of all those of a server."""
-    return {"running": load.running, "waiting": load.waiting, "kv_usage": load.kv_usage, "slots": load.slots}
-
-
-def _is_well(server: Server) -> bool:
-    """Return whether nothing keeps requests from a server."""
-    return bool(server.address) and server.health.state is HealthState.HEALTHY and server.tier is Tier.NORMAL
-
-
-def _summarize(histogram: Histogram) -> dict[str, float | None]:
-    """Return the mean and the 95th percentile of some durations."""
-    return {"mean": histogram.mean(), "p95": histogram.quantile(QUANTILE)}

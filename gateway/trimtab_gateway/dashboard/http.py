@@ -13,8 +13,7 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 
 from trimtab_common.dashboard import CONTENT_TYPES, read_page_file
 from trimtab_common.dashboard.server import METHOD_NOT_ALLOWED, Limits, Request, Response, Server, encode_json
-from trimtab_gateway.dashboard.jobs import hide_ids, hide_other_tenants
-from trimtab_gateway.dashboard.tenants import select_tenants
+from trimtab_gateway.dashboard.viewer import Viewer
 from trimtab_gateway.grpc.listener import bind_sockets
 from trimtab_gateway.request.operators import Operators
 
@@ -37,8 +36,8 @@ class HttpServer(Server):
         host: str,
         port: int,
         registry: CollectorRegistry,
-        read_services: Callable[[], Mapping[str, Any]],
-        read_jobs: Callable[[], Mapping[str, Any]] | None = None,
+        read_services: Callable[[Viewer], Mapping[str, Any]],
+        read_jobs: Callable[[Viewer], Mapping[str, Any]] | None = None,
         *,
         operators: Operators = Operators.ALL,
     ) -> None:
@@ -69,13 +68,10 @@ class HttpServer(Server):
         if name in CONTENT_TYPES:
             return Response(HTTPStatus.OK, read_page_file(__package__, name), CONTENT_TYPES[name])
         if read := self._documents.get(name):
-            return await _answer_in_thread(lambda: encode_json(self._redact(read(), request)))
+            is_operator = self._operators.includes(request.headers, request.peer_ip)
+            viewer = Viewer.from_headers(request.headers, is_operator=is_operator)
+            return await _answer_in_thread(lambda: encode_json(read(viewer)))
         return Response(HTTPStatus.NOT_FOUND, f"try {PREFIX} or /metrics\n".encode())
-
-    def _redact(self, document: Mapping[str, Any], request: Request) -> Mapping[str, Any]:
-        """Remove what a viewer may not know about the requests and the jobs."""
-        visible = hide_other_tenants(select_tenants(document, request.headers), request.headers)
-        return visible if self._operators.includes(request.headers, request.peer_ip) else hide_ids(visible)
 
     def _scrape(self, request: Request) -> Response:
         """Answer with the Prometheus client's own handler, which negotiates the format and the compression."""

@@ -2,12 +2,12 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from trimtab._clock import Clock
 from trimtab.errors import QueueError
-from trimtab_gateway.request.headers import ADMIN_HEADER, TENANT_HEADER
+from trimtab_gateway.dashboard.viewer import Viewer
 from trimtab_gateway.runtime.tasks import is_cancelled
 from trimtab_gateway.services.service import JobQueues
 
@@ -17,8 +17,11 @@ HISTORY_POINTS = 360
 """The points of the chart. When they are used up, every second one is dropped, so that it covers twice the time."""
 MAX_POINT_SECONDS = 1024.0
 """The coarsest step, with which the chart covers four days. A longer one hides short backlogs."""
+TENANT_READ_SECONDS = 3.0
+"""How long a tenant's page waits for Redis. After 5 s, the page would take the gateway for unreachable."""
 TENANT_FAILURES_CALL = "GET /trimtab/jobs?status=failed"
 """How a tenant lists its failed jobs. It cannot run `trimtab queue`, which needs the gateway's Redis."""
+_NO_READING: dict[str, Any] = {"queues": [], "failures": [], "batches": [], "storage": None, "problem": None}
 
 
 class JobFigures:
@@ -57,25 +60,46 @@ class JobFigures:
             "at": [at for at, _ in points],
             "queued": {policy: [counts.get(policy) for _, counts in points] for policy in backlogs},
         }
-        empty: dict[str, Any] = {"queues": [], "failures": [], "batches": [], "storage": None, "problem": None}
-        self.document = {**empty, **reading, "history": history}
+        self.document = {**_NO_READING, **reading, "history": history}
+
+    async def describe(
+        self, queues: JobQueues | None, viewer: Viewer, policies: Container[str]
+    ) -> dict[str, Any] | None:
+        """Return the figures that a viewer of these policies may see. A tenant's are read for each call."""
+        document = self.document
+        if document is None:
+            return None
+        if viewer.tenant is not None:
+            reading = {"problem": document["problem"]}
+            if queues and not document["problem"]:
+                reading = await _read_tenant(queues, viewer.tenant)
+            history: dict[str, Any] = {"at": [], "queued": {}}
+            document = {**_NO_READING, **reading, "history": history, "failures_command": TENANT_FAILURES_CALL}
+        if viewer.models is not None:
+            document = _select_services(document, policies)
+        return document if viewer.is_operator else _hide_ids(document)
 
 
-def hide_other_tenants(document: Mapping[str, Any], headers: Mapping[str, str]) -> Mapping[str, Any]:
-    """Remove the failures and batches that the viewer's API key does not cover. An error may quote a job's input."""
-    jobs = document.get("jobs")
-    if not jobs or TENANT_HEADER not in headers or ADMIN_HEADER in headers:
-        return document
-    tenant = headers[TENANT_HEADER]
-    visible = {name: [row for row in jobs[name] if row["tenant"] == tenant] for name in ("failures", "batches")}
-    return {**document, "jobs": {**jobs, **visible, "failures_command": TENANT_FAILURES_CALL}}
+async def _read_tenant(queues: JobQueues, tenant: str) -> dict[str, Any]:
+    """Return a reading of one tenant's jobs, or else the problem."""
+    try:
+        async with asyncio.timeout(TENANT_READ_SECONDS):
+            return await queues.inspect(tenant)
+    except (QueueError, TimeoutError) as error:
+        return {"problem": str(error) or "Redis does not answer"}
 
 
-def hide_ids(document: Mapping[str, Any]) -> Mapping[str, Any]:
+def _select_services(document: dict[str, Any], policies: Container[str]) -> dict[str, Any]:
+    """Keep the jobs of some services. A batch that is not validated yet may turn out to be another's."""
+    batches = (each for each in document["batches"] if each["services"])
+    return document | {
+        "queues": [queue for queue in document["queues"] if queue["policy"] in policies],
+        "failures": [job for job in document["failures"] if job["service"] in policies],
+        "batches": [batch for batch in batches if all(policy in policies for policy in batch["services"])],
+    }
+
+
+def _hide_ids(document: dict[str, Any]) -> dict[str, Any]:
     """Remove the ids, which give access to the results, and the errors, which may quote an input."""
-    jobs = document.get("jobs")
-    if not jobs:
-        return document
     hidden = dict.fromkeys(("id", "batch", "error", "last_error"))
-    rows = {name: [row | hidden for row in jobs[name]] for name in ("failures", "batches")}
-    return {**document, "jobs": {**jobs, **rows}}
+    return document | {name: [row | hidden for row in document[name]] for name in ("failures", "batches")}

@@ -8,8 +8,10 @@ from trimtab_gateway.request.redaction import redact_model, redact_path
 from trimtab_gateway.services.outcomes import Outcome, Outcomes
 
 
-def describe_requests(outcomes: Outcomes, listed_models: Container[str], clock: Clock) -> dict[str, Any]:
-    """Describe the slowest and the failed requests, without ids, queries or keys."""
+def describe_requests(
+    outcomes: Outcomes, listed_models: Container[str], clock: Clock, tenant: str | None = None
+) -> dict[str, Any]:
+    """Describe the slowest and the failed requests of one tenant or of all, without ids, queries or keys."""
     now = clock.monotonic()
 
     def describe(outcome: Outcome) -> dict[str, Any]:
@@ -19,7 +21,7 @@ def describe_requests(outcomes: Outcomes, listed_models: Container[str], clock: 
             "method": outcome.method,
             "path": redact_path(outcome.path, outcome.route),
             "model": model.encode(errors="replace").decode() or None,  # JSON can spell a lone surrogate
-            "tenant": decode_header(outcome.tenant) or None,
+            "tenant": _decode_header(outcome.tenant) or None,
             "job": outcome.is_job,
             "status": outcome.status,
             "reason": outcome.reason or None,
@@ -30,9 +32,12 @@ def describe_requests(outcomes: Outcomes, listed_models: Container[str], clock: 
             "chosen_by": outcome.chosen_by,
         }
 
-    return {"slowest": list(map(describe, outcomes.slowest(now))), "failed": list(map(describe, outcomes.failed(now)))}
+    return {
+        "slowest": list(map(describe, outcomes.slowest(now, tenant))),
+        "failed": list(map(describe, outcomes.failed(now, tenant))),
+    }
 
 
-def decode_header(header: str) -> str:
+def _decode_header(header: str) -> str:
     """Return the text of a header in UTF-8, which was read as Latin-1."""
     return header.encode("latin-1", "backslashreplace").decode(errors="backslashreplace")

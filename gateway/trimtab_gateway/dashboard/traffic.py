@@ -1,15 +1,22 @@
 """Samples of a service's counters, and the traffic between two of them. This module does no I/O."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from operator import sub
 from typing import NamedTuple
 
 from trimtab.balancer.shared_state import BYTES_PER_TOKEN
-from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
 from trimtab_gateway.dashboard.model_loads import ModelLoads
 from trimtab_gateway.pool.server import Engine, Server
-from trimtab_gateway.scheduling.metrics import NO_REQUESTS, RESPONSE_SECONDS_BUCKETS, Failure, Histogram, ServerMetrics
+from trimtab_gateway.scheduling.metrics import (
+    NO_REQUESTS,
+    RESPONSE_SECONDS_BUCKETS,
+    Histogram,
+    ServerMetrics,
+    metrics_of,
+)
+from trimtab_gateway.services.request_counts import RequestCounts
+from trimtab_gateway.services.service import Service
 
 QUANTILE = 0.95
 
@@ -41,17 +48,14 @@ class Latency(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A copy of one service's counters. The defaults are those of a new service."""
+    """A copy of the counters that measure one service's times and work, for all tenants together."""
 
-    servers: Mapping[Server, ServerMetrics] = field(default_factory=dict)
-    engines: Mapping[Engine, EngineWork] = field(default_factory=dict)
-    refused: Mapping[str, int] = field(default_factory=dict)
-    failures: Mapping[Failure, int] = field(default_factory=dict)
-    wait_seconds: Histogram = field(default_factory=lambda: Histogram(WAIT_SECONDS_BUCKETS))
-    ttft_seconds: Histogram = field(default_factory=lambda: Histogram(RESPONSE_SECONDS_BUCKETS))
-    model_loads: Mapping[Server, ModelLoads] = field(default_factory=dict)
-    latency: Latency | None = None
-    job_failures: Mapping[Failure, int] = field(default_factory=dict)
+    servers: Mapping[Server, ServerMetrics]
+    engines: Mapping[Engine, EngineWork]
+    wait_seconds: Histogram
+    ttft_seconds: Histogram
+    model_loads: Mapping[Server, ModelLoads]
+    latency: Latency | None
 
     def since(self, earlier: Sample) -> Sample:
         """Return what has been counted since an earlier sample, for the servers that are still there."""
@@ -61,8 +65,6 @@ class Sample:
                 engine: EngineWork(*map(sub, total, earlier.engines.get(engine, EngineWork()), strict=True))
                 for engine, total in self.engines.items()
             },
-            subtract_counts(self.refused, earlier.refused),
-            subtract_counts(self.failures, earlier.failures),
             self.wait_seconds.since(earlier.wait_seconds),
             self.ttft_seconds.since(earlier.ttft_seconds),
             {
@@ -70,18 +72,7 @@ class Sample:
                 for server, total in self.model_loads.items()
             },
             self.latency.since(earlier.latency) if self.latency else None,
-            subtract_counts(self.job_failures, earlier.job_failures),
         )
-
-    @property
-    def job_attempts(self) -> int:
-        """How often a stored job was sent to a server."""
-        return sum(metrics.job_attempts for metrics in self.servers.values())
-
-    @property
-    def client_requests(self) -> int:
-        """How often any other request was."""
-        return sum(metrics.requests for metrics in self.servers.values()) - self.job_attempts
 
     def latency_seconds(self) -> Histogram:
         """Return the times that clients saw, or those of the servers if the service has no clients of its own."""
@@ -97,6 +88,18 @@ class Sample:
         return [w for e, w in self.engines.items() if w.output_tokens or e.state.reading.itl_count is not None]
 
 
+class Window(NamedTuple):
+    """What was counted in a period. That of a single tenant has no `counted`, which would include the others."""
+
+    seconds: float
+    requests: RequestCounts
+    counted: Sample | None
+
+    def latency_seconds(self) -> Histogram:
+        """Return the times of the successful inferences."""
+        return self.requests.latency_seconds if self.counted is None else self.counted.latency_seconds()
+
+
 class TrafficSummary(NamedTuple):
     """A service's traffic in one period. The ITL is a mean, and the other times are at `QUANTILE`."""
 
@@ -109,37 +112,63 @@ class TrafficSummary(NamedTuple):
     wait_seconds: float | None = None
     server_seconds: float | None = None
     job_attempts_per_second: float | None = None
+    failed_per_second: float | None = None
     batch_size: float | None = None
 
 
-def subtract_counts[K](counts: Mapping[K, int], part: Mapping[K, int]) -> dict[K, int]:
-    """Return the counts without a part of them. Unlike a `Counter`, it keeps those that become 0."""
-    return {key: count - part.get(key, 0) for key, count in counts.items()}
+def read_sample(service: Service) -> Sample:
+    """Copy a service's counters."""
+    totals = {server: metrics_of(server) for server in service.pool.members.by_endpoint.values()}
+    return Sample(
+        servers={server: metrics.copy() for server, metrics in totals.items() if metrics.requests},
+        engines={engine: _read_work(engine) for server in totals for engine in server.engines},
+        wait_seconds=service.hold_queue.counters.wait_seconds.copy(),
+        ttft_seconds=service.scheduler.metrics.ttft_seconds.copy(),
+        latency=_read_latency(service),
+        model_loads={
+            server: ModelLoads(cache.loads, cache.load_seconds)
+            for server in totals
+            if (cache := server.model_cache).loads
+        },
+    )
 
 
-def read_work(engine: Engine) -> EngineWork:
+def _read_latency(service: Service) -> Latency | None:
+    """Copy the latencies of a service's clients. A prefill service has no clients of its own."""
+    if service.hold_queue.decode_queues:
+        return None
+    outcomes = service.outcomes
+    return Latency(outcomes.latency_seconds.copy(), outcomes.wait_seconds.copy(), outcomes.server_seconds.copy())
+
+
+def _read_work(engine: Engine) -> EngineWork:
     """Copy an engine's counters."""
     decoding = engine.state.decoding
     input_tokens = engine.state.backlog.processed_bytes / BYTES_PER_TOKEN
     return EngineWork(decoding.total_tokens, decoding.total_seconds, input_tokens)
 
 
-def measure_traffic(counted: Sample, seconds: float) -> TrafficSummary:
+def measure_traffic(window: Window) -> TrafficSummary:
     """Return the rates and latencies of what was counted in a period, with None for what was not measured."""
+    seconds, requests, counted = window
     if seconds <= 0.0:
         return TrafficSummary()
+    summary = TrafficSummary(
+        requests_per_second=requests.requests / seconds,
+        refused_per_second=requests.refused.total() / seconds,
+        failed_per_second=requests.failed / seconds,
+        job_attempts_per_second=requests.job_results.total() / seconds,
+        batch_size=requests.combined / requests.combined_calls if requests.combined_calls else None,
+        latency_seconds=window.latency_seconds().quantile(QUANTILE),
+    )
+    if counted is None:
+        return summary
     reported = counted.reported_work()
     work = EngineWork(*map(sum, zip(*reported, strict=True)))
-    calls = sum(metrics.combined_calls for metrics in counted.servers.values())
-    return TrafficSummary(
-        requests_per_second=counted.client_requests / seconds,
-        job_attempts_per_second=counted.job_attempts / seconds,
-        batch_size=sum(metrics.combined for metrics in counted.servers.values()) / calls if calls else None,
-        refused_per_second=sum(counted.refused.values()) / seconds,
+    return summary._replace(
         output_tokens_per_second=work.output_tokens / seconds if reported else None,
         ttft_seconds=counted.ttft_seconds.quantile(QUANTILE),
         itl_seconds=work.itl_seconds,
-        latency_seconds=counted.latency_seconds().quantile(QUANTILE),
         wait_seconds=counted.latency.wait.quantile(QUANTILE) if counted.latency else None,
         server_seconds=counted.latency.server.quantile(QUANTILE) if counted.latency else None,
     )

@@ -3,6 +3,7 @@
 from binascii import a2b_base64
 from collections.abc import Mapping
 from functools import partial
+from http import HTTPStatus
 from typing import Final, NamedTuple, NoReturn, Self
 
 from trimtab_gateway.envoy import replies
@@ -37,11 +38,14 @@ REPORTS_ACTIVITY = "trimtab-reports-activity"
 """Metadata in which `responses.lua` confirms that it will report the activity of a response's body."""
 IS_COMPLETE = "trimtab-is-complete"
 """Metadata in which `responses.lua` says that the server has sent the whole body after these headers."""
+ERROR_HEADER = "x-trimtab-error"
+"""Marks Envoy's own 502 or 503 after a failed connection, for which it still reports the server that it has tried."""
 UPLOAD_NAMESPACE = "trimtab.upload"
 """Metadata in which the bundled Envoy notes a request's arrival, client and cookies, and its body or that body's id."""
 _BODIES: Final = ("request_body", "response_body")
 _LATER_PARTS: Final = ("request_body", "response_body", "request_trailers", "response_trailers", "response_headers")
 _ASSUMED_MODES = BodyModes()
+_CONNECTION_ERRORS = frozenset({HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE})
 
 
 class ResponseHeaders(NamedTuple):
@@ -177,6 +181,8 @@ class Proxy:
             and not served_by
             and self.call.connection in self.picker.reporting_servers
         )
+        if status in _CONNECTION_ERRORS:
+            self.facts.is_unreachable = is_own_error or ERROR_HEADER in headers
         may_be_retry = headers.get("x-envoy-attempt-count") != "1"
         has_failed = may_be_retry and metadata_string(message.metadata_context, "envoy.lb", FIRST_ATTEMPT) == "failed"
         return ResponseHeaders(headers, status, served_by, not is_own_error, not head.end_of_stream, has_failed)

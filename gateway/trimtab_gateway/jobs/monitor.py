@@ -129,7 +129,7 @@ class JobMonitor:
         )
 
     async def _read_failures(self, policies: list[str], owners: Collection[str] | None) -> list[dict[str, Any]]:
-        """Describe the latest failures of each policy, so that those of one displace no other's. The latest is first."""
+        """Describe the latest failures of each policy, so that one's displace no other's. The latest is first."""
         failures = []
         for policy in policies:
             standalone = [policy] if self._options.is_standalone else []

@@ -22,7 +22,8 @@ from trimtab_gateway.dashboard.data import DashboardData
 from trimtab_gateway.dashboard.fleet import describe_fleet
 from trimtab_gateway.dashboard.http import HttpServer
 from trimtab_gateway.dashboard.jobs import JobFigures
-from trimtab_gateway.dashboard.loop_reader import read_on_loop
+from trimtab_gateway.dashboard.loop_reader import TIMEOUT_SECONDS, read_on_loop
+from trimtab_gateway.dashboard.viewer import Viewer
 from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.metrics.jobs import job_metrics
 from trimtab_gateway.metrics.model_loads import swap_metrics
@@ -343,14 +344,17 @@ def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[HttpSe
     registry.register(Collector(directory, loop, data.jobs))
     ProcessCollector(registry=registry)
 
-    def read_dashboard() -> dict[str, Any]:
-        """Return all figures of the dashboard."""
-        (fleet,) = read_on_loop(loop, (describe_fleet(each) for each in [directory]))
-        return {"services": read_on_loop(loop, data.services()), "jobs": data.jobs.document, **fleet}
+    def read_dashboard(viewer: Viewer) -> dict[str, Any]:
+        """Return the figures of the dashboard."""
+        (fleet,) = read_on_loop(loop, (describe_fleet(each, viewer) for each in [directory]))
+        services = read_on_loop(loop, data.services(viewer))
+        reading = data.jobs.describe(directory.shared.jobs, viewer, {service["policy"] for service in services})
+        jobs = asyncio.run_coroutine_threadsafe(reading, loop).result(TIMEOUT_SECONDS)
+        return {"services": services, "jobs": jobs, **fleet}
 
-    def read_jobs() -> dict[str, Any]:
-        """Return how many jobs each service can take."""
-        return {"services": read_on_loop(loop, describe_services(directory))[0]}
+    def read_jobs(viewer: Viewer) -> dict[str, Any]:
+        """Return how many jobs each service can take. That is for the jobs process, and includes all tenants' load."""
+        return {"services": read_on_loop(loop, describe_services(directory))[0] if viewer.tenant is None else []}
 
     server = HttpServer(
         host,

@@ -187,6 +187,10 @@ class FleetHealth:
         return list(islice((health for health in others if not health.breaker.is_open), MAX_PEERS))
 
     def problems(self, ignored: Container[Server] = ()) -> list[str]:
+        """Describe what is wrong with the membership sources and the servers, for the log."""
+        return [*(source.problem for source in self._members.sources if source.problem), *self.server_problems(ignored)]
+
+    def server_problems(self, ignored: Container[Server] = ()) -> list[str]:
         """Describe what is wrong with the servers, apart from the ignored ones."""
         problems = []
         by_state: dict[str, list[str]] = {}

@@ -216,6 +216,11 @@ class Request:
         return ""
 
     @property
+    def key_tenant(self) -> str:
+        """The `owner` as the key file spells it. Tenants whose names differ only in case see separate dashboards."""
+        return self.owner and self.headers.get(TENANT_HEADER, "")
+
+    @property
     def is_application(self) -> bool:
         """Whether its API key is not an administrator's."""
         return ACCESS_HEADER in self.headers

@@ -9,7 +9,6 @@ from weakref import WeakKeyDictionary
 
 from trimtab.balancer.shared_state import Ticket
 from trimtab_gateway.pool.server import Server
-from trimtab_gateway.request.traffic import TrafficClass
 
 PICK_SECONDS_BUCKETS = (0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.01, 0.05)
 RESPONSE_SECONDS_BUCKETS = tuple(step * 10.0**power for power in range(-3, 3) for step in (1, 1.5, 2, 2.5, 3, 4, 5, 7))
@@ -93,7 +92,6 @@ class ServerMetrics:
     """The requests that this gateway has sent to one server. A retried request counts for both of its servers.
 
     Attributes:
-        job_attempts: the part of `requests` that ran a stored job.
         combined: the part of `requests` that `combined_calls` have answered. A failed one counts as one request.
         checks: the members of those calls that were also sent alone, by verdict.
         cached_bytes: the part of `prompt_bytes` that the server was expected to have cached.
@@ -107,7 +105,6 @@ class ServerMetrics:
         "combined",
         "combined_calls",
         "failed_combined_calls",
-        "job_attempts",
         "latency_seconds",
         "prompt_bytes",
         "requests",
@@ -115,26 +112,24 @@ class ServerMetrics:
     )
 
     def __init__(self) -> None:
-        self.requests = self.job_attempts = self.prompt_bytes = self.cached_bytes = 0
+        self.requests = self.prompt_bytes = self.cached_bytes = 0
         self.combined_calls = self.combined = self.failed_combined_calls = 0
         self.checks = Counter[str]()
         self.ttft_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
         self.latency_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
 
-    def count_request(self, ticket: Ticket, traffic: TrafficClass) -> None:
+    def count_request(self, ticket: Ticket) -> None:
         """Count one request, and its prompt if that was read."""
         self.requests += 1
-        self.job_attempts += not traffic.has_caller
         if (placement := ticket.placement) is not None:
             self.prompt_bytes += placement.prompt_bytes
             self.cached_bytes += placement.cached_bytes
 
-    def count_combined_call(self, members: int, traffic: TrafficClass) -> None:
+    def count_combined_call(self, members: int) -> None:
         """Count the members of a successful call, which has counted as one request so far."""
         self.combined_calls += 1
         self.combined += members
         self.requests += members - 1
-        self.job_attempts += 0 if traffic.has_caller else members - 1
 
     def copy(self) -> ServerMetrics:
         """Return a copy that later requests do not change."""
@@ -144,7 +139,6 @@ class ServerMetrics:
         """Return what has been counted since an earlier copy was made."""
         difference = ServerMetrics()
         difference.requests = self.requests - earlier.requests
-        difference.job_attempts = self.job_attempts - earlier.job_attempts
         difference.combined_calls = self.combined_calls - earlier.combined_calls
         difference.combined = self.combined - earlier.combined
         difference.failed_combined_calls = self.failed_combined_calls - earlier.failed_combined_calls
@@ -174,7 +168,6 @@ class PickerMetrics:
 
     Attributes:
         ttft_seconds: from a stream's arrival to its first token, which includes its wait for admission.
-        job_failures: the part of `failures` that were attempts of stored jobs.
     """
 
     def __init__(self) -> None:
@@ -183,13 +176,7 @@ class PickerMetrics:
         self.ttft_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
         self.picks = dict.fromkeys(PICK_METHODS, 0)
         self.failures = Counter(dict.fromkeys(Failure, 0))
-        self.job_failures: Counter[Failure] = Counter()
         self.unread_prompts = 0
-
-    def count_failure(self, failure: Failure, traffic: TrafficClass) -> None:
-        """Count one failure of a request, or of a job's attempt."""
-        self.failures[failure] += 1
-        self.job_failures[failure] += not traffic.has_caller
 
     def count_pick(self, ticket: Ticket, seconds: float, *, is_follow_up: bool = False) -> None:
         """Count one choice of a server, which took this long."""

@@ -96,7 +96,7 @@ class Scheduler:
             if pool.members.source is None:
                 pool.state.ask_for_servers()
                 raise UnknownServers(f"no endpoint is known: {pool.state.status().fault}")
-            self.metrics.count_failure(Failure.NO_SERVER, request.traffic)
+            self.metrics.failures[Failure.NO_SERVER] += 1
             return None
         if request.holder is not None:
             server.server.results.record_use(started_at)

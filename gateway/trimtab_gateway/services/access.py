@@ -72,6 +72,16 @@ def list_models(directory: Directory, request: Request, allowed: Collection[str]
     return lookup.describe_models(directory, cards, name)
 
 
+def find_usable_models(directory: Directory, service: Service, allowed: Collection[str] | None) -> list[str] | None:
+    """Return those of a service's listed models that a key may use; None if it may not use the service at all."""
+    cards = service.pool.models.cards()
+    if allowed is None or directory.is_granted_by_name(service, allowed):
+        return list(cards)
+    if _names_service(service, allowed) and (service.names_model_in_path or not cards):
+        return list(cards)
+    return list(_only_allowed(service, cards, allowed)) or None
+
+
 def check_models(
     directory: Directory, service: Service, request: Request, allowed: Collection[str], named: Sequence[str] | None
 ) -> None:

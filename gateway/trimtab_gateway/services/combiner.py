@@ -29,6 +29,7 @@ log = logging.getLogger("gateway")
 
 class _Problem(NamedTuple):
     text: str
+    tenant: str
     expires_at: float
 
 
@@ -69,18 +70,20 @@ class Combiner:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def report_problem(self, record: KindRecord, text: str) -> None:
+    def report_problem(self, record: KindRecord, text: str, tenant: str) -> None:
         """Show why a kind is limited in the service's status, and so in the log and on the dashboard."""
-        self._problems[record] = _Problem(text, max(self._clock.monotonic(), record.paused_until) + PROBLEM_SECONDS)
+        expires_at = max(self._clock.monotonic(), record.paused_until) + PROBLEM_SECONDS
+        self._problems[record] = _Problem(text, tenant, expires_at)
 
     def clear_problem(self, record: KindRecord) -> None:
         """Note that a kind is combined again."""
         self._problems.pop(record, None)
 
-    def list_problems(self) -> list[str]:
-        """Describe the kinds whose lists fail, or change the results."""
+    def list_problems(self, tenant: str | None = None) -> list[str]:
+        """Describe the kinds whose lists fail, or change the results, for one tenant or for all."""
         now = self._clock.monotonic()
-        return sorted({each.text for each in self._problems.values() if each.expires_at > now})[:MAX_PROBLEMS]
+        problems = (each for each in self._problems.values() if tenant in (None, each.tenant))
+        return sorted({each.text for each in problems if each.expires_at > now})[:MAX_PROBLEMS]
 
     def report_obstacle(self, reason: str) -> None:
         """Count a request that goes alone while others wait."""

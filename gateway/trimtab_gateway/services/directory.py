@@ -1,6 +1,6 @@
 """All services of a gateway, by name and by model. This module does no I/O."""
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -20,6 +20,8 @@ from trimtab_gateway.services.shortage import Shortages
 from trimtab_gateway.services.unidentified import Unidentified
 from trimtab_gateway.services.usage import Usage
 
+MAX_REMOVED_OUTCOMES = 64
+"""The removed services whose counts go on if they return. More take more memory where policies come and go."""
 PATH_PREFIX = "/services/"
 ANY_POOL = "*"
 """The pool of a gateway with one service. Envoy falls back to it if a request has no other."""
@@ -106,6 +108,7 @@ class Directory:
         self.shortages = Shortages(self.by_model, shared.clock)
         self.usage = Usage()
         self.unrouted_outcomes = Outcomes()
+        self._removed_outcomes: deque[Outcomes] = deque(maxlen=MAX_REMOVED_OUTCOMES)  # keeps them in `shared.outcomes`
         self.inference_pools = InferencePools()
         self.on_change: Callable[[], None] = lambda: None
         self.on_roles: Callable[[], None] = lambda: None
@@ -165,6 +168,7 @@ class Directory:
         self._assign_roles()
         service.on_change = lambda: None
         service.hold_queue.refuse_all()
+        self._removed_outcomes.append(service.outcomes)
         self._changed.discard(service)
         self._given_names.pop(service, None)
         self._listings.pop(service, None)

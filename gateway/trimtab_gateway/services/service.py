@@ -1,12 +1,13 @@
 """One policy's servers behind the gateway, with everything that routes and admits its requests."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from math import inf
 from random import Random
 from typing import Any, Protocol
+from weakref import WeakValueDictionary
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import SharedState
@@ -59,8 +60,8 @@ class JobQueues(Protocol):
     async def drain(self) -> None:
         """Take no more jobs, and return when the running ones have been stored."""
 
-    async def inspect(self) -> dict[str, Any]:
-        """Describe the queues, batches, failures and storage as JSON. May raise `QueueError`."""
+    async def inspect(self, tenant: str | None = None) -> dict[str, Any]:
+        """Describe the queues, batches, failures and storage as JSON, for one tenant or all. May raise `QueueError`."""
 
 
 @dataclass(slots=True)
@@ -80,6 +81,7 @@ class Shared:
         wait_requests: the capacity of each service's hold queue.
         fallback: the servers to use until any others are known.
         assignments: the requests in flight, by the id under which the proxy reports them.
+        outcomes: the ended requests by policy. A service that goes and returns with its servers finds its own here.
         bypassed_until: the monotonic time until which Envoy has balanced requests by itself, which are not among those.
         is_listed: returns whether any service gives a server new work, under any name.
         guarded_routes: see `access.find_guarded_routes`; None until the services are known.
@@ -112,6 +114,7 @@ class Shared:
     random: Random = field(default_factory=Random)
     watches: WatchRegistry = field(default_factory=WatchRegistry)
     assignments: dict[str, Assignment] = field(default_factory=dict)
+    outcomes: WeakValueDictionary[str, Outcomes] = field(default_factory=WeakValueDictionary)
     bypassed_until: float = -inf
     is_listed: Callable[[Server], bool] = lambda _: False
     jobs: JobQueues | None = None
@@ -154,7 +157,7 @@ class Service:
         self.prefill: PrefillLink | None = None
         self.is_bypassed = False
         self.overloads = 0
-        self.outcomes = Outcomes()
+        self.outcomes = shared.outcomes.setdefault(self.policy, Outcomes())
         self.model_labels: set[str] = set()
         self.combiner = Combiner(self.policy, clock)
         self._has_announced_swaps = self._has_suggested_slots = False
@@ -267,12 +270,12 @@ class Service:
         finally:
             await self.pool.state.close()
 
-    def describe(self) -> tuple[str, list[str]]:
-        """Return the service's state in one line, and its current problems."""
+    def describe(self, ignored: Container[Server] = ()) -> tuple[str, list[str]]:
+        """Return the service's state in one line, and its current problems apart from the health of some servers."""
         pool = self.pool
         status = pool.state.status()
         problems = [status.fault] if status.fault else []
-        problems += pool.health.problems()
+        problems += pool.health.problems(ignored)
         problems += self.discovery.problems()
         problems += self.combiner.list_problems()
         problems += self._find_redis_problems()
@@ -298,17 +301,16 @@ class Service:
         return summary, problems
 
     def _find_redis_problems(self) -> list[str]:
-        """Describe what could not be stored."""
-        problems = []
-        if self._model_store.error:
-            problems.append(f"cannot keep the model names in Redis: {self._model_store.error}")
-        if self.reporter.error:
-            problems.append(f"cannot report the requests to the controller: {self.reporter.error}")
-        if self.bindings.error:
-            problems.append(
-                f"cannot share sessions and ids through Redis, so other gateways lack them: {self.bindings.error}"
-            )
-        return problems
+        """Describe what could not be stored, and name each error once."""
+        tasks_by_error: dict[str, list[str]] = {}
+        for task, error in (
+            ("keep the model names in Redis", self._model_store.error),
+            ("report the requests to the controller", self.reporter.error),
+            ("share sessions and ids through Redis, so other gateways lack them", self.bindings.error),
+        ):
+            if error:
+                tasks_by_error.setdefault(error, []).append(task)
+        return [f"cannot {', or '.join(tasks)}: {error}" for error, tasks in tasks_by_error.items()]
 
     def find_unenforced(self) -> list[str]:
         """Describe each stated target or limit that has no effect on this service's servers."""

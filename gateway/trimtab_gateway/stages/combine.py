@@ -109,4 +109,4 @@ def _learn_from_lone_request(proxy: Proxy, service: Service, part: Part, succeed
         return
     if failure := record.record_alone(part, assignment.ticket.started, assignment.worked_until, succeeded=succeeded):
         text = f"{assignment.engine.name} fails combined calls, but answers the same requests alone: {failure.cause}"
-        service.combiner.report_problem(record, text)
+        service.combiner.report_problem(record, text, proxy.request.key_tenant)

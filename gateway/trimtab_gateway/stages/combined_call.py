@@ -29,6 +29,7 @@ from trimtab_gateway.runtime.promise import Promise
 from trimtab_gateway.runtime.tasks import release_later
 from trimtab_gateway.scheduling.assignment import BUSY_STATUSES, Assignment
 from trimtab_gateway.scheduling.metrics import metrics_of
+from trimtab_gateway.services.request_counts import RequestCounts
 from trimtab_gateway.services.service import Service, Shared
 
 TRUNCATED_SHARE = 2.0
@@ -156,7 +157,7 @@ class CallRun:
                 return {}
             bodies = outputs.divide()
         except NoListener as error:
-            self._service.combiner.report_problem(self._record, f"requests are not combined, because {error}")
+            self._report_problem(f"requests are not combined, because {error}")
             return {}
         except (client.ClientError, Indivisible) as error:
             self._suspect(assignment, str(error))
@@ -233,7 +234,8 @@ class CallRun:
         record.failures.record_success(self._call.inputs)
         limits = record.learned_limits(_max_inputs(service), _target_seconds(service))
         self._timing = CallTiming(seconds, limits.count_fitting(self._part))
-        metrics_of(self._engine.server).count_combined_call(len(self._call.parts), self._leader.traffic)
+        metrics_of(self._engine.server).count_combined_call(len(self._call.parts))
+        self._request_counts().combined_calls += 1
         if not record.checks.are_first:
             service.combiner.clear_problem(record)
         now = self._shared.clock.monotonic()
@@ -241,10 +243,20 @@ class CallRun:
 
     def _record_difference(self, verdict: Verdict, call_seconds: float) -> None:
         self._record.checks.record_difference(call_seconds, self._shared.clock.monotonic())
-        metrics_of(self._engine.server).failed_combined_calls += 1
+        self._count_failed_call()
         path = self._leader.request.path[:MAX_PATH_CHARACTERS]
         text = f"requests to {path!r} go alone to {self._engine.name}, because {_DIFFERENCES[verdict]}"
-        self._service.combiner.report_problem(self._record, text)
+        self._report_problem(text)
+
+    def _report_problem(self, text: str) -> None:
+        self._service.combiner.report_problem(self._record, text, self._leader.request.key_tenant)
+
+    def _count_failed_call(self) -> None:
+        metrics_of(self._engine.server).failed_combined_calls += 1
+        self._request_counts().failed_combined_calls += 1
+
+    def _request_counts(self) -> RequestCounts:
+        return self._service.outcomes.counts_for(self._leader.request, self._shared.clock.monotonic())
 
     def _suspect(self, assignment: Assignment, cause: str) -> None:
         """Let the next request of the kind go alone, to show whether the list was to blame."""
@@ -260,7 +272,7 @@ class CallRun:
         # The leader stays on a server that is only slow, to show whether it hangs.
         is_disconnected = isinstance(error, client.NoAnswer) and not str(error).startswith(client.TIMED_OUT)
         self._is_server_gone = is_disconnected or self._engine not in service.pool.health.serving_engines()
-        metrics_of(self._engine.server).failed_combined_calls += 1
+        self._count_failed_call()
         service.combiner.failure_log.failed(
             "%s: a combined call has failed on %s, so its requests go alone: %s",
             service.policy,

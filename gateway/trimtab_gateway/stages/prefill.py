@@ -15,7 +15,8 @@ from trimtab_gateway.prefill.link import Outcome, PrefillLink
 from trimtab_gateway.prefill.split import Split
 from trimtab_gateway.request.answer import Answer, error
 from trimtab_gateway.request.headers import Request, as_integer
-from trimtab_gateway.scheduling.assignment import Assignment
+from trimtab_gateway.scheduling.assignment import Assignment, failure_of
+from trimtab_gateway.services.request_counts import SUCCEEDED
 from trimtab_gateway.services.service import Service
 
 PATH = b"/trimtab.gateway.Requests/Prefilled"
@@ -119,6 +120,14 @@ class PrefillPlan:
             if self._picker.awaiting_prefill.pop(self.split.assignment.id, None) and not decode.status:
                 decode.engine.pool.state.release_invalid(decode.ticket)
             self.split.finish()
+            self._count(self.split.assignment)
+
+    def _count(self, prefill: Assignment) -> None:
+        """Count the prefill as a request of the prefill service, which has no clients of its own."""
+        if outcomes := self._picker.directory.shared.outcomes.get(self._link.pool.policy):
+            result = failure_of(prefill.status) if prefill.status >= HTTPStatus.BAD_REQUEST else SUCCEEDED
+            counts = outcomes.counts_for(self._request, self._clock.monotonic())
+            counts.count(result, prefill, is_job=not self._request.traffic.has_caller)
 
 
 class PrefilledStream(GrpcStream):

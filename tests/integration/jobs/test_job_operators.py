@@ -13,7 +13,7 @@ from trimtab_gateway.envoy_config.key_file import VERSION_LINE
 
 pytestmark = pytest.mark.integration
 
-KEYS = f"{VERSION_LINE}\nred sk-red\nblue sk-blue metrics\nops sk-ops admin\n"
+KEYS = f"{VERSION_LINE}\nred sk-red\nblue sk-blue metrics\nops sk-ops admin\nred sk-red2 metrics models=other\n"
 
 
 def test_only_an_admin_finds_and_retries_another_tenants_job(serve, server, tmp_path):
@@ -29,7 +29,13 @@ def test_only_an_admin_finds_and_retries_another_tenants_job(serve, server, tmp_
     assert [job["id"] for job in admin.status("/trimtab/jobs?status=failed")["data"]] == [job_id]
     assert blue.status("/trimtab/jobs")["data"] == []
     eventually(lambda: job_id in admin.call("GET", "/trimtab/services").text)
-    assert blue.status("/trimtab/services")["jobs"]["failures"] == []
+    seen = blue.status("/trimtab/services")
+    assert seen["jobs"]["failures"] == []
+    assert not any(count for queue in seen["jobs"]["queues"] for count in queue["jobs"].values())
+    assert [service["job_attempts"]["sent"] for service in seen["services"]] == [0]
+    limited = JobClient(url, {"X-Api-Key": "sk-red2"})
+    for path in ("/trimtab/services", "/trimtab/api/jobs"):
+        assert "serve/" not in limited.call("GET", path).text
     assert "trimtab_gateway_jobs{" in blue.call("GET", "/metrics").text
     assert blue.call("POST", "/trimtab/jobs/pause").status_code == 403
     assert blue.call("POST", f"{location}/retry").status_code == 404

@@ -32,8 +32,31 @@ def test_a_server_that_never_answered_is_under_no_model_and_tenants_have_their_t
             urls[:1],
             urls[1:],
         ]
+        assert absent not in str(read()["services"])
         page, console = shown(f"http://me:{KEY}@127.0.0.1:{gateway.port}/trimtab/", tmp_path / "browser")
     assert console == []
     assert "services 2 servers up 2 of 3" in text_of(page)
     assert f"{absent} has never answered" in page
     assert "search 1,200 34 0" in text_of(page)
+
+
+def test_a_server_that_never_started_counts_for_the_only_service_that_it_can_belong_to(tmp_path):
+    absent = f"http://127.0.0.1:{free_port()}"
+    with Fleet(tmp_path) as fleet:
+        urls = [fleet.server(name, ["m"]).url for name in "ab"]
+        named = f"dead=http://127.0.0.1:{free_port()}"
+        gateway = fleet.enter_context(Serve(tmp_path / "log", *urls, absent, named))
+
+        def read():
+            document = requests.get(f"{gateway.url}/trimtab/services", timeout=PATIENCE_SECONDS).json()
+            return {each["policy"]: each for each in document["services"]}
+
+        eventually(lambda: post(gateway, model="m").ok)
+        healths = [server["health"] for server in read()["serve/m"]["servers"]]
+        assert healths == ["down", "healthy", "healthy"]
+        response = requests.post(f"{gateway.url}/services/dead/predict", json={}, timeout=PATIENCE_SECONDS)
+        assert response.json()["error"]["code"] == "server_unreachable"
+        eventually(lambda: read()["serve/dead"]["sent"])
+        page, console = shown(f"{gateway.url}/trimtab/#/dead", tmp_path / "browser")
+    assert console == []
+    assert "refused 0 failed 1 server down or unreachable: 1" in text_of(page)

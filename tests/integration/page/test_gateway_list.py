@@ -16,6 +16,7 @@ from trimtab_gateway.pool.health import HealthState
 
 ROWS = "[...document.querySelectorAll('#services tbody tr')].map((row) => [...row.cells].map((c) => c.textContent))"
 TEXT = "main.innerText.replace(/\\s+/g, ' ')"
+SENT_TO_LABEL = "getComputedStyle(document.querySelector('[data-head=\"sent to\"]'), '::before').content"
 COMMAND = "trimtab queue --failed --state-dir /var/lib/trimtab"
 
 
@@ -49,7 +50,9 @@ def page(gateway, browser):
     def load(fragment="", width=1280):
         gateway.while_running(browser.open, f"{gateway.url}/trimtab/{fragment}", width)
 
-    return SimpleNamespace(open=load, refresh=refresh, evaluate=browser.evaluate, wait_for=browser.wait_for)
+    return SimpleNamespace(
+        open=load, refresh=refresh, evaluate=browser.evaluate, wait_for=browser.wait_for, type=browser.type
+    )
 
 
 def stop(service):
@@ -77,8 +80,8 @@ def test_the_list_names_the_broken_services_first(gateway, services, page, width
     page.open(width=width)
     rows = page.evaluate(ROWS)
     assert [row[:2] for row in rows[:5]] == [
-        ["models/s27", f"{endpoint(27)} is down"],
         ["models/s12", "requests fail"],
+        ["models/s27", f"{endpoint(27)} is down"],
         ["models/slow", "above the target: p95 latency"],
         ["models/s1", "none"],
         ["models/s2", "none"],
@@ -136,3 +139,42 @@ def test_requests_jobs_and_attempts_have_their_own_figures(gateway, services, jo
     assert f"10 of 26 failed jobs, the latest first. For the rest, use {COMMAND}" in text
     page.open("#/models/s2")
     assert "job" not in page.evaluate(TEXT).lower()
+
+
+def test_a_service_whose_clients_all_leave_is_listed_first(gateway, services, page):
+    gateway.end_request(services[2], "/predict")
+    gateway.end_request(services[2], "/predict", status=500)
+    for _ in range(3):
+        gateway.end_request(services[22], "/predict", status=0)
+    page.open()
+    assert page.evaluate(ROWS)[0][:5] == ["models/s22", "clients leave unanswered", "1 of 1", "3", "3"]
+    page.open("#/s22", width=360)
+    text = page.evaluate(TEXT)
+    assert "failed 3 client left unanswered: 3" in text
+    assert "passes its health check but its recent requests have all failed" in text
+    assert page.evaluate(SENT_TO_LABEL) == '"sent to "'
+
+
+def test_the_list_can_be_filtered(page):
+    page.open()
+    page.evaluate("document.getElementById('service-filter').focus()")
+    page.type("s27")
+    assert [row[0] for row in page.evaluate(ROWS)] == ["models/s27"]
+
+
+def test_a_pause_is_explained_beside_the_queued_jobs_and_a_batch_is_listed_under_its_service(jobs, page):
+    seen = Inspection(0.0, 0, 16, 0, 0, 0, 0, 0.0, Counters(), paused="new weights")
+    queue = asdict(QueueMeter().summarize("models/s1", "http_jobs", seen, {"succeeded": 0, "failed": 0}))
+    batch = {"id": "batch_1", "tenant": "red", "model": "m", "status": "in_progress", "services": ["models/s1"]}
+    jobs.record({"queues": [queue], "batches": [batch | {"total": 40, "completed": 7, "failed": 3, "expires_at": 1e9}]})
+    page.open("#/models/s1")
+    assert "Jobs are paused: new weights jobs queued 16" in page.evaluate(TEXT)
+    assert "batch_1 red, m in_progress 25 % 40 7 3" in page.evaluate(TEXT)
+    page.open("#/models/s2")
+    assert "batch_1" not in page.evaluate(TEXT)
+
+
+def test_an_outage_of_the_jobs_redis_has_one_note(jobs, page):
+    jobs.record({"problem": "Connection refused"})
+    page.open()
+    assert page.evaluate(TEXT).count("Connection refused") == 1

@@ -45,7 +45,7 @@ def test_an_llm_shows_its_slo_its_queue_and_each_servers_figures(gateway, render
     admission = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
     service = gateway.add("chat", [1, 2], llm=True, prefix_aware=True, admission=admission)
     service.pool.health.record_probe(service.pool.members.by_endpoint[endpoint(1)], "Connection refused")
-    service.hold_queue.counters.refused[Refusal.TIMEOUT] += 3
+    service.outcomes.period[""].refused[Refusal.TIMEOUT] += 3
     for _ in range(2):
         assignment = gateway.route(input="x" * 100_000)
         gateway.pass_time(0.25)
@@ -55,7 +55,7 @@ def test_an_llm_shows_its_slo_its_queue_and_each_servers_figures(gateway, render
     assert "TTFT target 2.00 s ITL target 100 ms" in text_of(page)
     assert f"waiting 0 mean wait {MISSING} refused 3 timed out: 3" in text_of(page)
     assert cells(page, "health") == ["down Connection refused", "healthy"]
-    assert cells(page, "share of requests") == ["0 %", "100 %"]
+    assert cells(page, "share of requests") == [MISSING, MISSING]  # none has ended
     assert cells(page, "in flight") == ["0", "2"]
     assert cells(page, "est. cache hits") == [MISSING, "48 %"]  # the whole blocks of the second prompt
     assert cells(page, "mean TTFT") == [MISSING, "250 ms"]
@@ -196,10 +196,10 @@ def test_the_page_says_when_the_gateway_stops_answering(gateway, render, monkeyp
     gateway.add("web", [1])
     remaining = [DashboardData.services] * answers
 
-    def services(data):
+    def services(data, viewer):
         if not remaining:
             raise TimeoutError
-        return remaining.pop()(data)
+        return remaining.pop()(data, viewer)
 
     monkeypatch.setattr(DashboardData, "services", services)
     page = render(expects_errors=True, virtual_ms=3000)

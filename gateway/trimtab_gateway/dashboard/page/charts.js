@@ -27,10 +27,11 @@ function endToEndChart(service) {
 }
 
 function requestsChart(service) {
-  const { requests_per_second: sent, refused_per_second: refused, job_attempts_per_second: attempts } = service.history;
-  const lines = [{ name: "sent to a server", values: sent, kind: "main", label: "sent" }];
+  const { requests_per_second: ended, refused_per_second: refused, failed_per_second: failed, job_attempts_per_second: attempts } = service.history;
+  const lines = [{ name: "ended requests", values: ended, kind: "main", label: "all" }];
   if (attempts.some(Boolean)) lines.push({ name: "job attempts", values: attempts, kind: "second", label: "job attempts" });
   if (refused.some(Boolean)) lines.push({ name: "refused", values: refused, kind: "waiting", label: "refused" });
+  if (failed.some(Boolean)) lines.push({ name: "failed", values: failed, kind: "odd", label: "failed" });
   return historyChart(service, { title: "Requests per second", now: rate(service.traffic.requests_per_second), lines, show: rate });
 }
 
@@ -48,6 +49,6 @@ function tokenCharts(service) {
 }
 
 function charts(service) {
-  const generatesTokens = service.llm && service.role !== "prefill";
+  const generatesTokens = isWhole(service) && service.llm && service.role !== "prefill";
   return h("div", { class: "charts" }, requestsChart(service), generatesTokens ? tokenCharts(service) : null, endToEndChart(service));
 }

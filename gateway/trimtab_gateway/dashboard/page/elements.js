@@ -5,6 +5,7 @@ const expandedTables = new Set();
 
 const sum = (values) => values.reduce((total, value) => total + value, 0);
 const count = (value) => (known(value) ? Math.round(value).toLocaleString("en") : MISSING);
+const counted = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
 const rate = (value) => (known(value) ? value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 }) : MISSING);
 
 const label = (text) => (text ? h("span", { class: "label" }, text) : null);

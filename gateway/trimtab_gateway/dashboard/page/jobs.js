@@ -9,6 +9,7 @@ function backlogCharts({ at, queued }) {
 }
 
 const dateAndTime = (at) => (known(at) ? `${new Date(at * 1000).toLocaleDateString([], { month: "short", day: "numeric" })} ${clock(at)}` : MISSING);
+const FAILURE_ROWS = 10; // the data has as many for each service
 const OPERATORS_ONLY = "hidden by --jobs-operators";
 const BATCH_COLUMNS = [
   ["batch", "long", (batch) => [batch.id ?? OPERATORS_ONLY, label([batch.tenant, batch.model].filter(Boolean).join(", "))]],
@@ -26,19 +27,25 @@ const FAILURE_COLUMNS = [
   ["error", "long", (job) => job.error ?? (job.status_code ? `status ${job.status_code}` : MISSING)],
 ];
 
+// An attempt is left unanswered when its job is cancelled.
+const jobFailures = (service) => ({ ...service.job_attempts.failures, unanswered: 0 });
 const hasJobs = (queue) => Object.values(queue.jobs).some(Boolean);
 
 function jobFigures(service) {
-  const { job_queue: queue, job_attempts: { sent, failures } } = service;
-  if (!sent && !failedCount(failures) && !(queue && hasJobs(queue))) return null;
+  const { job_queue: queue, job_attempts: { sent } } = service;
+  const failures = jobFailures(service);
+  const holds = [queue?.pause_reason && `paused: ${queue.pause_reason}`, queue?.outage && `held back: ${queue.outage}`].filter(Boolean);
+  if (!sent && !holds.length && !(queue && hasJobs(queue))) return null;
   const byState = queue ? ["queued", "running", "succeeded", "failed"] : [];
   return h("section", { class: "panel figures", id: "job-figures" },
+    holds.map((text) => h("p", { class: "hold wait" }, `Jobs are ${text}`)),
     byState.map((state) => figure(`jobs ${state}`, count(queue.jobs[state]), "", state === "failed" && queue.jobs.failed ? "bad" : "")),
     figure("job attempts", count(sent), period(service)),
     figure("failed attempts", count(failedCount(failures)), failureDetails(failures), failureTone(failures)));
 }
 
-function failuresPanel({ failures, queues, failures_command: command }) {
+function failuresPanel({ failures: latestOfEach, queues, failures_command: command }) {
+  const failures = latestOfEach.slice(0, FAILURE_ROWS);
   if (!failures.length) return null;
   // The list can be a moment ahead of the counts.
   const total = Math.max(sum(queues.map((queue) => queue.jobs.failed)), failures.length);
@@ -54,7 +61,7 @@ function jobsOf(jobs, policy) {
     ...jobs,
     queues: jobs.queues.filter((queue) => queue.policy === policy),
     failures: jobs.failures.filter((job) => job.service === policy),
-    batches: [],
+    batches: jobs.batches.filter((batch) => batch.services.includes(policy)),
     history: { at: jobs.history.at, queued: { [policy]: jobs.history.queued[policy] ?? [] } },
   };
 }
@@ -67,8 +74,8 @@ function jobProblems(jobs) {
 function jobPanels(jobs, services) {
   if (!jobs) return [];
   const queues = jobs.queues.filter((queue) => jobs.queues.length === 1 || hasJobs(queue) || queue.pause_reason);
-  return [
-    queuesPanel({ ...jobs, queues }, true, Object.fromEntries(services.map(({ policy, queue }) => [policy, queue.waiting_jobs]))),
+  return [ // a problem has its note at the top
+    queuesPanel({ ...jobs, queues, problem: null }, true, Object.fromEntries(services.map(({ policy, queue }) => [policy, queue.waiting_jobs]))),
     backlogCharts(jobs.history),
     jobs.batches.length ? panel("batches", "Batches", tableOf(BATCH_COLUMNS, jobs.batches, "batches", (batch) => batch.id)) : null,
     failuresPanel(jobs),

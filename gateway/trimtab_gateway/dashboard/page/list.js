@@ -13,21 +13,37 @@ function checkServers({ servers, asleep }) {
   const missing = servers.filter((server) => !isUp(server));
   const broken = missing.filter((server) => !server.starting);
   if (!broken.length) return missing.length && warning(`servers starting: ${count(missing.length)}`);
-  const more = broken.length > 1 ? `, and ${count(broken.length - 1)} more are not up` : "";
+  const more = broken.length > 1 ? `, and ${count(broken.length - 1)} more ${broken.length === 2 ? "is" : "are"} not up` : "";
   const text = `${broken[0].endpoint} is ${broken[0].health ?? "not resolved"}${more}`;
   return servers.some(isUp) ? fault(text) : outage(text);
 }
 
+// When no request succeeds, a service is as broken as one without servers, even if their health checks pass.
+function checkRequests({ sent, failures }) {
+  if (failureTone(failures) !== "bad") return null;
+  const failed = failedCount(failures) - (failures.client_error ?? 0);
+  const text = failed === failures.unanswered ? "clients leave unanswered" : "requests fail";
+  return failed === sent ? outage(text) : fault(text);
+}
+
+// The other checks have already named the servers that are not up, and the clients that left.
+function checkProblems({ problems, servers }) {
+  const missing = servers.filter((server) => !isUp(server));
+  const isNamed = (text) => missing.some(({ endpoint }) => text.startsWith(`${endpoint} is `)) || text.endsWith("their client left");
+  const text = servers.length && problems.find((each) => !isNamed(each));
+  return text && warning(text);
+}
+
 const CHECKS = [
   checkServers,
+  checkRequests,
   ({ violated }) => violated.length && fault(`above the target: ${violated.map((field) => VIOLATIONS[field]).join(", ")}`),
-  ({ failures }) => failureTone(failures) === "bad" && fault("requests fail"),
   (service) => hasHarmfulRefusals(service) && fault("requests are refused"),
   ({ job_queue: queue }) => queue?.outage && fault(`jobs are held back: ${queue.outage}`),
   ({ job_queue: queue }) => queue?.pause_reason && warning(`jobs are paused: ${queue.pause_reason}`),
-  ({ job_attempts: attempts }) => failureTone(attempts.failures) === "bad" && warning("job attempts fail"),
+  (service) => failureTone(jobFailures(service)) === "bad" && warning("job attempts fail"),
   ({ queue }) => queue.waiting && (queue.mean_wait_seconds ?? Infinity) > LONG_WAIT_SECONDS && warning("requests wait in the gateway"),
-  ({ problems, servers }) => problems.length && servers.every(isUp) && warning(problems[0]), // or it would repeat checkServers
+  checkProblems,
 ];
 
 function sortByFindings(services) {
@@ -62,16 +78,23 @@ function serviceList({ services, unidentified, jobs }) {
   const troubled = sorted.filter(({ findings }) => findings.length).length;
   const servers = services.flatMap((service) => service.servers);
   const columns = jobs ? [...SERVICE_COLUMNS, JOBS_COLUMN] : SERVICE_COLUMNS;
+  const textOf = ({ policy, names, models, findings }) => [policy, ...names, ...models, ...findings.map(({ text }) => text)].join(" ");
+  const { matches, field } = filterServices(sorted, textOf, draw);
   return [
     h("section", { class: "panel figures", id: "fleet" },
       figure("services", count(services.length)),
       serversFigure([...servers, ...unidentified]),
-      figure("with problems", count(troubled), "", sorted[0].findings[0]?.tone),
+      figure("with problems", count(troubled), "", sorted[0].findings.toSorted((a, b) => a.rank - b.rank)[0]?.tone),
       figure("in flight", count(inFlight(servers)), jobs?.queues.some((queue) => queue.running) ? "with jobs" : ""),
       figure("waiting", count(sum(services.map(({ queue }) => queue.waiting))))),
-    panel("services", "Services", tableOf(columns, sorted, "services", (service) => service.policy),
-      h("p", { class: "caption" }, `Requests are counted ${period(services[0])}, without jobs. The latency includes the wait in the gateway.`)),
+    panel("services", "Services", field, tableOf(columns, matches, "services", (service) => service.policy),
+      h("p", { class: "caption" }, `Requests that ended ${period(services[0])}, without jobs. The latency includes the wait in the gateway.`)),
   ];
+}
+
+function scopeLine({ services }) {
+  const tenant = services[0]?.tenant;
+  return known(tenant) ? h("p", { class: "scope soft" }, `Only the requests and jobs of ${tenant} are counted. The servers' load needs a key with admin.`) : null;
 }
 
 function gatewayProblems({ unidentified, jobs }) {

@@ -9,14 +9,15 @@ let answeredAt = null;
 // A single service needs no list.
 function homeView(data) {
   const summary = data.services.length === 1 ? serviceView(data.services[0]) : serviceList(data);
-  return [gatewayProblems(data), ...summary, ...gatewayPanels(data)];
+  return [scopeLine(data), gatewayProblems(data), ...summary, ...gatewayPanels(data)];
 }
 
-function linkedView({ services, jobs }, policy) {
+function linkedView({ services, jobs }, name) {
   const back = h("p", { class: "back" }, h("a", { class: "link", id: "back", href: "#/" }, "← All services"));
-  const service = services.find((each) => each.policy === policy);
-  if (!service) return [back, h("p", {}, `This gateway has no service ${policy}.`)];
-  return [back, notes(jobProblems(jobs), "bad"), ...serviceView(service), ...jobPanels(jobsOf(jobs, policy), services)];
+  const isNamed = ({ names }) => names.some((each) => each.toLowerCase() === name.replace(/\/$/, "").toLowerCase());
+  const service = services.find((each) => each.policy === name) ?? services.find(isNamed);
+  if (!service) return [back, h("p", {}, `This gateway has no service ${name}.`)];
+  return [back, scopeLine({ services }), notes(jobProblems(jobs), "bad"), ...serviceView(service), ...jobPanels(jobsOf(jobs, service.policy), services)];
 }
 
 function draw() {

@@ -6,21 +6,20 @@ const REFUSALS = {
   queue_full: "queue full",
   cold_start: "cold start",
   buffer_full: "buffer full",
-  abandoned: "client left",
   yielded: "no spare capacity",
   cache_full: "caches full",
 };
-// These refusals are intended, or the client's choice, so they are not shown in red.
-const BENIGN_REFUSALS = ["abandoned", "yielded"];
-// The failures that a client sees. A retried request may still succeed, and an unanswered one has lost its client.
+// How a request can end for its client, apart from a success and a refusal by the gateway.
 const FAILURES = {
   no_server: "no server",
-  refused: "status 429 or 503",
+  server_unreachable: "server down or unreachable",
+  refused: "server answered 429 or 503",
   server_error: "status 5xx",
   client_error: "status 4xx",
   error_event: "error in a stream",
   cut_stream: "stream cut",
   timeout: "timed out",
+  unanswered: "client left unanswered",
 };
 const YIELDING = {
   low_priority: ["batch requests", "their priority is low"],
@@ -39,10 +38,11 @@ const GATES = {
 };
 
 const refusedCount = ({ queue }) => sum(Object.values(queue.refused));
-const hasHarmfulRefusals = ({ queue }) => Object.entries(queue.refused).some(([reason, requests]) => requests > 0 && !BENIGN_REFUSALS.includes(reason));
+const hasHarmfulRefusals = (service) => refusedCount(service) > service.queue.refused.yielded; // yielding is intended
 const failedKinds = (failures) => Object.keys(FAILURES).filter((kind) => failures[kind] > 0);
 const failedCount = (failures) => sum(failedKinds(failures).map((kind) => failures[kind]));
 const failureDetails = (failures) => failedKinds(failures).map((kind) => `${FAILURES[kind]}: ${count(failures[kind])}`);
+const isWhole = (service) => !known(service.tenant); // a tenant's key gets no figure that includes the others
 const period = (service) => `in the last ${Math.round(service.window_seconds)} s`;
 
 function failureTone(failures) {
@@ -59,10 +59,21 @@ function requestFigures(service) {
     figure("requests", count(service.sent), period(service)),
     figure("in flight", count(inFlight(service.servers)), service.job_queue?.running ? "with jobs" : ""),
     figure("waiting", count(queue.waiting), "", queue.waiting ? "wait" : ""),
-    figure("mean wait", seconds(queue.mean_wait_seconds)),
+    isWhole(service) ? figure("mean wait", seconds(queue.mean_wait_seconds)) : null,
     figure("refused", count(refusedCount(service)), reasons, hasHarmfulRefusals(service) ? "bad" : ""),
     figure("failed", count(failedCount(failures)), failureDetails(failures), failureTone(failures)),
+    service.retried ? figure("retried", count(service.retried), service.job_attempts.sent ? "with job attempts" : "", "wait") : null,
+    service.combining ? combiningFigure(service.combining) : null,
   ];
+}
+
+function combiningFigure({ requests, calls, failed_calls: failedCalls, total_requests: total }) {
+  const details = [
+    calls ? `in ${counted(calls, "combined call")}` : "combining is on",
+    failedCalls ? `${counted(failedCalls, "combined call")} failed` : "",
+    total > requests ? `${count(total)} since the start` : "",
+  ];
+  return figure("combined", count(requests), details, failedCalls ? "wait" : "");
 }
 
 function yieldingPanel({ queue, policy }) {
@@ -72,7 +83,7 @@ function yieldingPanel({ queue, policy }) {
     ["who", "long", (row) => row.tenant || YIELDING[row.reason][0]],
     ["why", "long", (row) => YIELDING[row.reason][1]],
     ["waiting", "n", (row) => count(row.waiting)],
-    ["waiting for", "long", (row) => (row.reason === "job" && row.waits_for === "batch_slots" ? "a free slot" : GATES[row.waits_for] ?? MISSING)],
+    ["waiting for", "long labelled", (row) => (row.reason === "job" && row.waits_for === "batch_slots" ? "a free slot" : GATES[row.waits_for] ?? MISSING)],
   ];
   return panel(id, "Yielding", tableOf(columns, queue.yielding, id, (row) => `${row.reason}/${row.tenant}`));
 }
@@ -84,13 +95,15 @@ const REQUEST_COLUMNS = [
   ["latency", "n", (row) => seconds(row.latency_seconds)],
   ["wait", "n", (row) => seconds(row.wait_seconds)],
   ["waited for", "", (row) => row.waited_for ?? MISSING],
-  ["sent to", "long", (row) => row.server ?? MISSING],
+  ["sent to", "long labelled", (row) => row.server ?? MISSING],
   ["chosen by", "", (row) => row.chosen_by ?? MISSING],
 ];
-const FAILED_REQUEST_COLUMNS = [...REQUEST_COLUMNS, ["result", "", (row) => [String(row.status || "client left"), label(row.reason)]]];
+const REASONS = { refused: "refused by the server" }; // the figure "refused" counts only the gateway's own
+const FAILED_REQUEST_COLUMNS = [...REQUEST_COLUMNS, ["result", "", (row) => [String(row.status || "client left"), label(REASONS[row.reason] ?? row.reason)]]];
 
 function requestsPanel(title, columns, rows, id) {
   if (!rows.length) return null;
-  const keyOf = (row) => row.latency_seconds; // a request's id is not shown, and its time is all but unique
+  // A request's id is not shown, and its time is all but unique.
+  const keyOf = ({ latency_seconds: latency }, place) => `${latency}/${place - rows.findIndex((row) => row.latency_seconds === latency)}`;
   return panel(id, `${title}, last 15 minutes`, expandableTable(columns, rows, id, keyOf, REQUEST_ROWS));
 }

@@ -1,5 +1,6 @@
 // The health and the table of a service's servers.
 
+const MIN_OTHER_SHARE = 0.0005; // less would be shown as 0.0 %
 const HEALTH = {
   healthy: ["healthy", "good"],
   implausibly_fast: ["implausibly fast", "wait"],
@@ -9,6 +10,7 @@ const HEALTH = {
 };
 
 const isUp = ({ health }) => known(health) && HEALTH[health]?.[1] !== "bad";
+const failsAll = ({ requests, failures }) => requests > 0 && failedCount(failures) - (failures.client_error ?? 0) === requests;
 const inFlight = (servers) => sum(servers.map((server) => server.in_flight));
 
 const serversUp = (servers) => `${count(servers.filter(isUp).length)} of ${count(servers.length)}`;
@@ -19,6 +21,7 @@ function healthCell(server) {
   const [word, tone] = HEALTH[server.health] ?? [server.health, "wait"];
   if (server.starting) return [h("span", { class: "wait" }, "starting"), label("GET /health answers 503")];
   if (server.unweighted) return [h("span", { class: "wait" }, "ejected or terminating"), label(word)];
+  if (tone === "good" && failsAll(server)) return [h("span", { class: "wait" }, "passes its health check"), label("but its recent requests have all failed")];
   return [h("span", { class: tone }, word), label(server.probe_error || server.load_problem)];
 }
 
@@ -36,7 +39,7 @@ const SLOT_COLUMNS = [
   ["source", "", perEngine(({ source }) => source ?? MISSING, "capacity")],
 ];
 const SWAP_COLUMNS = [
-  ["loaded models", "long", ({ swaps }) => swaps.models.join(", ") || MISSING],
+  ["loaded models", "long labelled", ({ swaps }) => swaps.models.join(", ") || MISSING],
   ["loads", "n", ({ swaps }) => count(swaps.loads)],
   ["time loading", "n", ({ swaps }) => percent(swaps.time_share)],
 ];
@@ -50,11 +53,20 @@ function durationColumns(name, field) {
 }
 
 function serverColumns(service) {
+  const hasFailures = service.servers.some((server) => failedCount(server.failures));
   return [
     ["server", "long", (server) => [server.endpoint, label(server.description), ...engineLabels(server)]],
     ["health", "long", healthCell],
     ["share of requests", "", (server) => bar(server.share)],
+    ...(hasFailures ? [["failed", "n", ({ failures }) => countCell(failedCount(failures), failureTone(failures))]] : []),
+    ...(service.retried ? [["retries", "n", (server) => countCell(server.retries, "wait")]] : []),
     ["in flight", "n", (server) => count(server.in_flight)],
+    ...(isWhole(service) ? sharedLoadColumns(service) : []),
+  ];
+}
+
+function sharedLoadColumns(service) {
+  return [
     ...SLOT_COLUMNS,
     ...(service.swaps ? SWAP_COLUMNS : []),
     ...(service.llm ? ENGINE_COLUMNS : []),
@@ -65,8 +77,12 @@ function serverColumns(service) {
 }
 
 function caption(service) {
-  const sentences = [`Measured by this gateway in the last ${Math.round(service.window_seconds)} s. Times in this table exclude the wait in the gateway's queue.`];
-  if (service.llm) sentences.push(service.slo ? "TTFT covers streaming requests." : "TTFT covers streaming requests, or a sample of them.");
+  const sentences = [`Measured by this gateway ${period(service)}. A request counts for the server on which it ended.`];
+  const otherShare = service.servers.some((server) => known(server.share)) ? 1 - sum(service.servers.map((server) => server.share)) : 0;
+  if (otherShare > MIN_OTHER_SHARE) sentences.push(`${percent(otherShare)} ended on servers that have left, or belong to another service.`);
+  if (service.retried) sentences.push("Retries count for the server that was tried first.");
+  if (isWhole(service)) sentences.push("Times exclude the wait in the gateway's queue.");
+  if (isWhole(service) && service.llm) sentences.push(service.slo ? "TTFT covers streaming requests." : "TTFT covers streaming requests, or a sample of them.");
   if (service.job_attempts.sent) sentences.push("The figures include job attempts.");
   sentences.push(`${MISSING} means no data.`);
   return h("p", { class: "caption" }, sentences.join(" "));

@@ -1,14 +1,16 @@
 // The view of one service.
 
+const BYPASSED = "Envoy balances this service by itself, so its requests are missing from these figures";
+
 function sloFigures({ slo }) {
   if (!slo) return [figure("SLO", MISSING, "none is enforced", "soft")];
   const targets = [["TTFT", slo.ttft_seconds], ["ITL", slo.itl_seconds], ["latency", slo.latency_seconds]].filter(([, target]) => known(target));
   return targets.length ? targets.map(([name, target]) => figure(`${name} target`, seconds(target))) : [figure("SLO", "not set", "", "soft")];
 }
 
-function bottleneckLine({ bottleneck, violated, servers }) {
+function bottleneckLine({ bottleneck, violated, servers, failures }) {
   if (!bottleneck) return null;
-  const tone = { none: violated.length || !servers.every(isUp) ? "soft" : "good", unknown: "soft" }[bottleneck.kind] ?? "wait";
+  const tone = { none: violated.length || failureTone(failures) === "bad" || !servers.every(isUp) ? "soft" : "good", unknown: "soft" }[bottleneck.kind] ?? "wait";
   return h("p", { class: `bottleneck ${tone}` }, bottleneck.text);
 }
 
@@ -18,8 +20,8 @@ function modelsLine({ models, model_count: modelCount, llm }) {
   return `${modelCount === 1 ? "Model" : "Models"}: ${models.join(", ")}${more}`;
 }
 
-function serviceTags({ role, prefix_aware: isPrefixAware, asleep }) {
-  const tags = [role && `${role} role`, isPrefixAware && "cache-aware", asleep && "scaled to zero"].filter(Boolean);
+function serviceTags({ role, prefix_aware: isPrefixAware, asleep, combining, bypassed }) {
+  const tags = [role && `${role} role`, isPrefixAware && "cache-aware", combining && "combining", bypassed && "requests not counted", asleep && "scaled to zero"].filter(Boolean);
   return tags.flatMap((tag) => [" ", h("span", { class: "tag soft" }, tag)]);
 }
 
@@ -34,10 +36,9 @@ function serviceView(service) {
     h("h1", { id: "title" }, policy, serviceTags(service)),
     h("p", { class: "models soft" }, modelsLine(service), label(service.prefill_policy && `Prefill service: ${service.prefill_policy}`)),
     bottleneckLine(service),
-    notes(service.problems),
+    notes([...service.problems, ...(service.bypassed ? [BYPASSED] : [])]),
     ...obstacleLines(service),
     h("section", { class: "panel figures", id: "figures" }, serversFigure(service.servers), sloFigures(service), requestFigures(service),
-      known(service.traffic.batch_size) ? figure("combined call", service.traffic.batch_size.toFixed(1), "requests on average") : null,
       service.swaps ? figure("model load time", seconds(service.swaps.load_seconds)) : null),
     jobFigures(service),
     charts(service),

@@ -3,12 +3,11 @@
 from dataclasses import asdict
 
 import pytest
-from support.job_desk import ADMIN, BLUE
 
 from trimtab.queue import Counters, Inspection, Status
 from trimtab_common.jobs.summary import STATUS_BYTES, summarize
 from trimtab_common.queue_summary import QueueMeter
-from trimtab_gateway.dashboard.jobs import HISTORY_POINTS, JobFigures, hide_other_tenants
+from trimtab_gateway.dashboard.jobs import HISTORY_POINTS, JobFigures
 from trimtab_gateway.jobs.formats import BodyFile, StoredResponse
 from trimtab_gateway.metrics.jobs import job_metrics
 
@@ -70,14 +69,3 @@ def test_the_chart_covers_a_weekend_and_has_gaps_where_redis_was_down(clock):
     assert history["at"][0] == started_at
     assert len(history["at"]) <= HISTORY_POINTS + 1
     assert set(history["queued"]["serve/a"]) == {853, None}
-
-
-@pytest.mark.parametrize(
-    ("headers", "tenants"),
-    [({}, ["red", "blue", None]), (ADMIN, ["red", "blue", None]), (BLUE, ["blue"])],
-    ids=["no keys", "admin", "metrics"],
-)
-def test_the_dashboard_shows_only_the_failures_and_batches_that_the_key_covers(headers, tenants):
-    rows = [{"tenant": tenant} for tenant in ("red", "blue", None)]
-    jobs = hide_other_tenants({"jobs": {"failures": rows, "batches": rows}}, headers)["jobs"]
-    assert jobs["failures"] == jobs["batches"] == [{"tenant": tenant} for tenant in tenants]

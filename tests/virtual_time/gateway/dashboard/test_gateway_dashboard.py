@@ -116,20 +116,21 @@ def test_a_listing_of_the_models_does_not_count_as_latency(gateway):
     assert gateway.column("latency_seconds") == [NOT_MEASURED]
 
 
-def test_a_request_retried_in_another_service_counts_for_both_servers_and_is_not_timed(gateway):
+def test_a_request_retried_in_another_service_counts_once_and_is_not_timed(gateway):
     gateway.add("a", [1])
     gateway.add("b", [2])
     assignment = gateway.route()
     assignment.on_response(200, f"127.0.0.{3 - number_of(assignment.address)}:8000", 2)
     assignment.finish()
-    assert gateway.column("requests") == [1, 1]
+    assert sorted((each["sent"], each["retried"]) for each in gateway.services()) == [(0, 0), (1, 1)]
+    assert list(gateway.series("requests_total").values()) == [1, 1]
     assert gateway.column("latency_seconds") == [NOT_MEASURED, NOT_MEASURED]
 
 
 def test_figures_cover_the_last_minute_while_the_metrics_keep_counting(gateway):
     service = gateway.add("web", [1])
     answer(gateway.route())
-    service.hold_queue.counters.refused[Refusal.TIMEOUT] += 3
+    service.outcomes.period[""].refused[Refusal.TIMEOUT] += 3
     service.hold_queue.counters.wait_seconds.observe(0.25)
     gateway.pass_time(59)
     queue = gateway.services()[0]["queue"]
@@ -205,7 +206,7 @@ def test_a_scrape_that_waits_for_the_picker_is_neither_in_the_way_nor_dropped(ga
 
 
 def test_an_internal_error_gives_500_and_is_logged(gateway, monkeypatch, caplog):
-    monkeypatch.setattr("trimtab_gateway.dashboard.data.DashboardData.services", lambda _: 1 / 0)
+    monkeypatch.setattr("trimtab_gateway.dashboard.data.DashboardData.services", lambda *_: 1 / 0)
     assert gateway.request("/trimtab/services").status_code == 500
     assert "ZeroDivisionError" in caplog.text
 
@@ -254,11 +255,12 @@ def test_a_tenant_sees_its_usage_although_it_is_not_among_the_busiest(gateway):
     assert own == [{"tenant": "t1", "input": 1, "output": 0, "unmetered": 0}]
 
 
-@pytest.mark.parametrize(("viewer", "name"), [("heavy", "heavy"), ("light", "another tenant")])
-def test_a_flooding_tenant_is_not_named_to_the_others(gateway, viewer, name):
-    Fleet(pools=gateway).play(15, 30, tenants=["light", *["heavy"] * 15])
+@pytest.mark.parametrize(("viewer", "names"), [("heavy", ["heavy"]), ("light", [])])
+def test_a_flooding_tenant_is_not_shown_to_the_others(gateway, viewer, names):
+    for call in Fleet(pools=gateway).play(15, 30, tenants=["light", *["heavy"] * 15]):
+        call.waiter.request.owner = call.waiter.request.tenant
     (service,) = gateway.request("/trimtab/services", headers={"x-trimtab-tenant": viewer}).json()["services"]
-    assert [row["tenant"] for row in service["queue"]["yielding"]] == [name]
+    assert [row["tenant"] for row in service["queue"]["yielding"]] == names
 
 
 def test_the_attempts_of_jobs_are_counted_apart_from_requests(gateway):
@@ -272,4 +274,4 @@ def test_the_attempts_of_jobs_are_counted_apart_from_requests(gateway):
     assert shown["job_attempts"] == {"sent": 3, "failures": {"server_error": 2}}
     assert (shown["traffic"]["requests_per_second"], shown["traffic"]["job_attempts_per_second"]) == (0.2, 0.6)
     gateway.pass_time(80)
-    assert gateway.services()[0]["job_attempts"] == {"sent": 0, "failures": {"server_error": 0}}
+    assert gateway.services()[0]["job_attempts"] == {"sent": 0, "failures": {}}

@@ -126,6 +126,31 @@ def test_a_tenants_error_reaches_the_dashboard_only_where_keys_protect_it(play, 
     assert reading["queues"][0]["jobs"] == dict.fromkeys(STATES, 0) | {"queued": 1, "succeeded": 1, "failed": 1}
 
 
+def test_the_dashboards_failures_and_counts_are_selected_before_they_are_cut(play, clock):
+    @play
+    async def _(desk):
+        own = {await desk.submit(BLUE) for _ in range(2)}
+        await desk.end(500, count=2)
+        await desk.submit(BLUE, model="b")
+        await desk.step(1, model="b")
+        clock.advance(5)
+        for _ in range(12):
+            await desk.submit(model="b")
+        await desk.end(500, count=12, model="b")
+        await desk.submit(BLUE)
+        await desk.submit()
+        await desk.record_endings()
+        await desk.call("POST /pause?service=a&reason=red+floods")
+        monitor = JobMonitor(desk.options, desk.storage)
+        whole = await monitor.read(["serve/a", "serve/b"])
+        assert {job["id"] for job in whole["failures"] if job["service"] == "serve/a"} == own
+        blue = await monitor.read(["serve/a", "serve/b"], "blue")
+        assert {job["id"] for job in blue["failures"]} == own
+        counts = [{state: count for state, count in queue["jobs"].items() if count} for queue in blue["queues"]]
+        assert counts == [{"queued": 1, "failed": 2}, {"running": 1}]
+        assert [each["queues"][0]["pause_reason"] for each in (whole, blue)] == ["red floods", "by an operator"]
+
+
 def test_recent_failures_are_listed_by_their_end(play, clock):
     @play
     async def _(desk):

@@ -9,6 +9,8 @@ from support.played_envoy import PlayedEnvoy
 
 from lab.clock import VirtualEventLoop
 from trimtab.contract import GatewaySettings
+from trimtab_gateway.dashboard.data import DashboardData
+from trimtab_gateway.dashboard.viewer import Viewer
 from trimtab_gateway.envoy.call_socket import NoListener
 from trimtab_gateway.pool.client import TIMED_OUT, NoAnswer, Response
 from trimtab_gateway.scheduling.metrics import metrics_of
@@ -81,6 +83,7 @@ class Scene:
                 text = waiting.pop(exchange)
                 if exchange.answers:
                     assert exchange.answers == [{"data": [{"embedding": text}]}]
+                    exchange.end()
                     shares += 1
                 else:
                     await asyncio.sleep(self.seconds([text]))
@@ -438,5 +441,40 @@ def test_a_slot_is_refilled_once_its_server_has_sent_the_whole_response(run, is_
         first.respond(b"an image", headers={"content-type": "image/png"}, is_complete=is_complete)
         envoy.admit()
         assert bool(second.server) is is_complete
+
+    run(scenario)
+
+
+def test_the_dashboard_counts_each_member_once_and_keeps_saying_how_many_were_combined(run):
+    async def scenario(envoy):
+        scene = Scene(envoy)
+        dashboard = DashboardData(envoy.directory)
+        with dashboard.sampling():
+            assert next(dashboard.services())["combining"]["requests"] == 0
+            shares = await scene.serve(20)
+            await asyncio.sleep(15)
+            (shown,) = dashboard.services()
+            assert shown["sent"] == 20
+            assert (shown["combining"]["requests"], shown["combining"]["calls"]) == (shares, len(scene.calls))
+            await asyncio.sleep(600)
+            assert next(dashboard.services())["combining"]["total_requests"] == shares > 0
+
+    run(scenario)
+
+
+def test_failing_lists_add_no_requests_and_are_a_problem_that_other_tenants_do_not_see(run):
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=lambda _: Response(500, {}, b""))
+        await scene.serve(12, headers=lambda _: {"x_trimtab_tenant": "red"})
+        dashboard = DashboardData(envoy.directory)
+        for viewer in (Viewer(), Viewer("red")):
+            (shown,) = dashboard.services(viewer)
+            assert (shown["sent"], shown["failures"]) == (12, {})
+            assert shown["combining"]["failed_calls"] == len(scene.calls) > 0
+            assert "fails combined calls, but answers the same requests alone: status 500" in str(shown["problems"])
+        (shown,) = dashboard.services(Viewer("blue"))
+        assert "combined" not in str(shown["problems"])
+        assert not any(shown["combining"].values())
+        assert "combining_obstacles" not in shown
 
     run(scenario)
