@@ -53,7 +53,7 @@ http_request_duration_highr_seconds_bucket{{le="+Inf"}} {rps}
 
 
 def test_the_controller_example_publishes_the_ranking_that_is_shown(tmp_path):
-    section = read_section(README, "Rank and scale with the controller")
+    section = read_section(README, "Autoscale without tuning")
     (_, policy), (_, transcript), *_ = BLOCK.findall(section)
     shutil.copytree(ROOT / "policies", tmp_path / "policies")
     policy_file = tmp_path / re.search(r"as `(.*?\.yaml)`", section)[1]
@@ -85,7 +85,7 @@ def echo(call):
 
 
 def test_the_gateway_example_runs_the_job_and_returns_its_result(tmp_path, monkeypatch):
-    start, submit = find_commands(read_section(README, "Balance and queue with the gateway"))
+    start, submit = find_commands(read_section(README, "Balance HTTP servers"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
     with MockServer(echo) as gpu1, MockServer(echo) as gpu2:
