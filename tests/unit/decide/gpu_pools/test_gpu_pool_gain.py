@@ -97,7 +97,7 @@ def measure_misses(run, clusters):
     of_priority = fmean(result.miss_ratio for model, result in pairs if model.priority)
     of_all = fmean(result.miss_ratio for _, result in pairs)
     figures = f"{of_priority:.1%} missed at the highest priority, {of_all:.1%} in all {len(pairs)} models"
-    print(f"{run.__name__}: {figures}")  # noqa: T201  docs/gpu-pools.md quotes these
+    print(f"{run.__name__}: {figures}")  # noqa: T201  docs/results.md quotes these
     return of_priority, of_all
 
 
