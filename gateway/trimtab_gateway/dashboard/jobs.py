@@ -77,7 +77,7 @@ class JobFigures:
             document = {**_NO_READING, **reading, "history": history, "failures_command": TENANT_FAILURES_CALL}
         if viewer.models is not None:
             document = _select_services(document, policies)
-        return document if viewer.is_operator else _hide_ids(document)
+        return document if viewer.is_operator else hide_ids(document)
 
 
 async def _read_tenant(queues: JobQueues, tenant: str) -> dict[str, Any]:
@@ -99,7 +99,7 @@ def _select_services(document: dict[str, Any], policies: Container[str]) -> dict
     }
 
 
-def _hide_ids(document: dict[str, Any]) -> dict[str, Any]:
+def hide_ids(document: dict[str, Any]) -> dict[str, Any]:
     """Remove the ids, which give access to the results, and the errors, which may quote an input."""
     hidden = dict.fromkeys(("id", "batch", "error", "last_error"))
     return document | {name: [row | hidden for row in document[name]] for name in ("failures", "batches")}

@@ -8,10 +8,11 @@ from support.gateway_dashboard import running_dashboard
 from support.gateway_pools import endpoint
 
 from trimtab.balancer.shared_state import SharedState
-from trimtab.contract import Admission
+from trimtab.contract import Admission, GatewaySettings
 from trimtab.queue import Counters, Inspection
 from trimtab_common.queue_summary import QueueMeter
 from trimtab_gateway.dashboard.jobs import JobFigures
+from trimtab_gateway.dashboard.viewer import Viewer
 from trimtab_gateway.pool.health import HealthState
 
 ROWS = "[...document.querySelectorAll('#services tbody tr')].map((row) => [...row.cells].map((c) => c.textContent))"
@@ -178,3 +179,20 @@ def test_an_outage_of_the_jobs_redis_has_one_note(jobs, page):
     jobs.record({"problem": "Connection refused"})
     page.open()
     assert page.evaluate(TEXT).count("Connection refused") == 1
+
+
+def test_a_tenants_page_has_its_own_requests_retries_and_combined_calls(gateway, page, monkeypatch):
+    service = gateway.add("embed", [31], llm=True, settings=GatewaySettings(llm=True, combine=True))
+    for tenant in ("red", "blue", "blue"):
+        gateway.end_request(service, "/predict", tenant=tenant)
+    counts = service.outcomes.period["red"]
+    counts.combined = 18
+    counts.combined_calls = 2
+    counts.retried[endpoint(31)] = 4
+    monkeypatch.setattr(Viewer, "from_headers", lambda *_, **__: Viewer("red"))
+    page.open("#/embed")
+    text = page.evaluate(TEXT)
+    assert "Only the requests and jobs of red are counted" in text
+    assert "requests 1 in the last" in text
+    assert "retried 4 combined 18 in 2 combined calls" in text
+    assert "blue" not in text

@@ -43,6 +43,7 @@ const CHECKS = [
   ({ job_queue: queue }) => queue?.pause_reason && warning(`jobs are paused: ${queue.pause_reason}`),
   (service) => failureTone(jobFailures(service)) === "bad" && warning("job attempts fail"),
   ({ queue }) => queue.waiting && (queue.mean_wait_seconds ?? Infinity) > LONG_WAIT_SECONDS && warning("requests wait in the gateway"),
+  ({ combining }) => combining?.failed_calls && warning("combined calls fail"),
   checkProblems,
 ];
 

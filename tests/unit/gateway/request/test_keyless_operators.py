@@ -41,6 +41,6 @@ def test_only_a_direct_caller_is_a_local_operator(name):
 
 def test_other_viewers_of_the_dashboard_see_neither_ids_nor_errors():
     row = {"id": "secret", "batch": "secret", "error": "secret", "last_error": "secret", "status_code": 500}
-    document = hide_ids({"jobs": {"failures": [row], "batches": [row]}})
+    document = hide_ids({"failures": [row], "batches": [row]})
     assert "secret" not in str(document)
-    assert document["jobs"]["failures"][0]["status_code"] == 500
+    assert document["failures"][0]["status_code"] == 500
