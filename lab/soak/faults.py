@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -99,6 +100,12 @@ async def _take_down(component: str, at: Injection) -> None:
         await asyncio.sleep(at.fault.seconds)
 
 
+async def _restart_gateway(at: Injection, *, kill: bool) -> None:
+    began_at = time.monotonic()
+    await at.system.restart_gateway(kill=kill)
+    at.system.last_restarts[at.system.urls[0]] = (began_at, time.monotonic())
+
+
 async def _freeze_redis(at: Injection) -> None:
     pid = at.system.pids()["redis"]
     os.kill(pid, signal.SIGSTOP)
@@ -139,8 +146,8 @@ SERVE_KINDS = {
     "redis-killed": Kind(partial(_take_down, "redis"), "jobs", _warning("redis"), "gateway"),
     "redis-hangs": Kind(_freeze_redis, "jobs", _warning("redis"), "gateway"),
     "storage-full": Kind(_fill_storage, "jobs", "^trimtab_gateway_job_storage_full", "gateway"),
-    "gateway-restarts": Kind(lambda at: at.system.restart_gateway(kill=False), "all", target="gateway"),
-    "gateway-killed": Kind(lambda at: at.system.restart_gateway(kill=True), "all", target="gateway"),
+    "gateway-restarts": Kind(partial(_restart_gateway, kill=False), "all", target="gateway"),
+    "gateway-killed": Kind(partial(_restart_gateway, kill=True), "all", target="gateway"),
 }
 KINDS = SERVE_KINDS | {
     "prometheus-down": Kind(partial(_take_down, "prometheus"), "none", _warning("prometheus"), "controller"),

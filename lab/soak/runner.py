@@ -11,6 +11,7 @@ from lab.soak import checks, resources
 from lab.soak.checks import RECOVERY_SECONDS, Episode
 from lab.soak.faults import KINDS, Injection
 from lab.soak.idle_slots import IdleSlots
+from lab.soak.page_counts import find_miscounts
 from lab.soak.plan import Fault, Service
 from lab.soak.system import POLL_SECONDS, System, wait_for
 from lab.soak.traffic import Traffic
@@ -58,6 +59,7 @@ class Runner:
         for client in (watcher, *self._traffic.clients):
             client.cancel()
         leftovers = await self._find_leftover_counts()
+        miscounts = await find_miscounts(system, self._traffic.exchanges)
         await wait_for(lambda: not system.oversized_fleets(), self._hold_seconds() + SHRINK_SECONDS)
 
         calls = self._traffic.calls
@@ -76,6 +78,7 @@ class Runner:
                 line for each in self._idle_slots.values() for line in each.violations.values()
             ],
             "counts return to zero, and idle fleets shrink": leftovers + system.oversized_fleets(),
+            "the dashboard counts each request once": miscounts,
             "each lasting fault is named": checks.unnamed_faults(self._episodes),
             "no log has a traceback": checks.tracebacks(system.log_lines()),
         }

@@ -35,6 +35,11 @@ def credentials(tenant: str) -> dict[str, str]:
     return {"X-Api-Key": "sk-" + hashlib.sha256(tenant.encode()).hexdigest()[:32]}
 
 
+def viewer_of(tenant: str) -> str:
+    """Return the name for the `credentials` of a tenant's second key, which has the grant `metrics`."""
+    return f"{tenant} viewer"
+
+
 def child_pids(pid: int) -> dict[str, int]:
     """Return a gateway's children: `envoy`, `redis` and `jobs`."""
     names = {"envoy": "envoy", "redis-server": "redis", "valkey-server": "redis"}
@@ -66,11 +71,13 @@ class System(ABC):
         self.cleanup = ExitStack()
         self.urls: list[str] = []
         self.metrics_urls: list[str] = []
+        self.last_restarts: dict[str, tuple[float, float]] = {}  # by URL, when each began and ended
         self.servers: list[Server] = []
         self.receipts: dict[str, Receipt] = {}
         self._rng = random.Random(plan.seed)  # noqa: S311 - not a secret
         keys = [f"{tenant} {credentials(tenant)['X-Api-Key']}" for tenant in (*plan.tenants, ADMIN)]
-        (folder / "keys").write_text("\n".join(keys) + " admin\n", encoding="utf-8")
+        viewers = [f"{tenant} {credentials(viewer_of(tenant))['X-Api-Key']} metrics" for tenant in plan.tenants]
+        (folder / "keys").write_text("\n".join(viewers + keys) + " admin\n", encoding="utf-8")
         self._flags = ["--jobs", f"--jobs-keep={jobs_keep}", f"--api-keys-file={folder}/keys", "--log-format=json"]
         self._flags.append(f"--profiles={Path(__file__).with_name('profile.yaml')}")
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import aiohttp
 
+from lab.soak.page_counts import Exchange
 from lab.soak.plan import Service
 from lab.soak.server import Receipt
 from lab.soak.system import System, credentials
@@ -73,6 +74,7 @@ class Traffic:
 
     def __init__(self, system: System, group: asyncio.TaskGroup) -> None:
         self.calls: list[Call] = []
+        self.exchanges: list[Exchange] = []
         self.clients: set[asyncio.Task[None]] = set()
         self._system = system
         self._group = group
@@ -132,12 +134,12 @@ class Traffic:
         if call.kind == "session":
             headers["X-Session-Id"] = f"{call.tenant}-{self._rng.randrange(4)}"
         patience = self._rng.uniform(0.01, 0.2) if call.kind == "impatient" else PATIENCE_SECONDS
-        status, text = await self._fetch("POST", path, headers, patience, json=body)
+        status, text = await self._exchange(call, "POST", path, headers, patience, json=body)
         if call.kind == "task" and status == HTTPStatus.OK:
             path += f"/{json.loads(text)['render_id']}"
             while status == HTTPStatus.OK and json.loads(text).get("state") != "done":
                 await asyncio.sleep(TASK_POLL_SECONDS)
-                status, text = await self._fetch("GET", path, headers)
+                status, text = await self._exchange(call, "GET", path, headers, PATIENCE_SECONDS)
         call.end(status, text)
 
     async def _run_job(self, call: Call, path: str, body: Any) -> None:
@@ -203,10 +205,24 @@ class Traffic:
                 return status, text
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _fetch(
-        self, method: str, path: str, headers: dict[str, str], seconds: float = PATIENCE_SECONDS, **body: Any
+    async def _exchange(
+        self, call: Call, method: str, path: str, headers: dict[str, str], seconds: float, **body: Any
     ) -> tuple[int, str]:
+        """Send a request that its service must count, and record it."""
+        url = self._rng.choice(self._system.urls)
+        started_at = time.monotonic()
+        status, text = await self._request(method, url + path, headers, seconds, **body)
+        is_certain = status != NO_RESPONSE or call.kind != "impatient"
+        self.exchanges.append(Exchange(url, call.service, call.tenant, started_at, status, is_certain))
+        return status, text
+
+    async def _fetch(self, method: str, path: str, headers: dict[str, str], **body: Any) -> tuple[int, str]:
         url = self._rng.choice(self._system.urls) + path
+        return await self._request(method, url, headers, PATIENCE_SECONDS, **body)
+
+    async def _request(
+        self, method: str, url: str, headers: dict[str, str], seconds: float, **body: Any
+    ) -> tuple[int, str]:
         timeout = aiohttp.ClientTimeout(total=seconds)
         try:
             async with self._system.http.request(method, url, headers=headers, timeout=timeout, **body) as response:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lab.soak import checks, resources
+from lab.soak import checks, page_counts, resources
 from lab.soak.faults import KINDS
 from lab.soak.idle_slots import IdleSlots
 from lab.soak.plan import Fault, draw_plan
@@ -114,3 +114,13 @@ def test_steady_growth_is_a_leak_and_a_warm_up_is_not():
 def test_a_job_may_fail_only_after_all_its_runs_and_two_faults_of_its_servers(kinds, runs, response, is_lost):
     job = replace(JOB, status=500, response=response, receipt=Receipt(["a"] * runs))
     assert bool(checks.lost_jobs([job], [*map(episode, kinds)])) == is_lost
+
+
+@pytest.mark.parametrize(
+    ("requests", "failed", "is_wrong"), [(2, 1, False), (4, 3, False), (1, 1, True), (5, 1, True), (2, 0, True)]
+)
+def test_the_dashboard_may_differ_only_by_impatient_requests_and_those_during_a_restart(requests, failed, is_wrong):
+    rows = [(5.0, 200, True), (15.0, 0, True), (25.0, 200, True), (25.0, 500, True), (25.0, 0, False)]
+    exchanges = [page_counts.Exchange("url", "chat", "red", *row) for row in rows]
+    totals = {"requests": requests, "failed": failed, "refused": 0}
+    assert bool(page_counts.compare(totals, exchanges, restart=(10.0, 20.0))) == is_wrong
