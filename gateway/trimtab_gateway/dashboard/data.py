@@ -79,7 +79,7 @@ class DashboardData:
     def _list_names(self, service: Service, viewer: Viewer) -> list[str]:
         """Return the names that select a service in a path. An alias may be that of a model which a key lacks."""
         aliases = (name for name, each in self._directory.aliases.items() if each is service and viewer.models is None)
-        return [*self._directory.names_of(service), *self._directory.given_names_of(service), *aliases]
+        return sorted({*self._directory.names_of(service), *self._directory.given_names_of(service), *aliases})
 
     def _count_in_flight(self, tenant: str) -> Counter[Server]:
         """Return how many of a tenant's requests each server has."""

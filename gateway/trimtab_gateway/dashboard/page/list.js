@@ -30,7 +30,7 @@ function checkRequests({ sent, failures }) {
 function checkProblems({ problems, servers }) {
   const missing = servers.filter((server) => !isUp(server));
   const isNamed = (text) => missing.some(({ endpoint }) => text.startsWith(`${endpoint} is `)) || text.endsWith("their client left");
-  const text = servers.length && problems.find((each) => !isNamed(each));
+  const text = problems.find((each) => !isNamed(each));
   return text && warning(text);
 }
 
