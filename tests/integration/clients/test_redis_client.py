@@ -139,6 +139,7 @@ def test_redis_error_message_determines_the_exception_type(error, kind):
     translated = translate_redis_error(error)
     assert type(translated) is kind
     assert translated.system == "Redis"
+    assert "script" not in translated.message
 
 
 @pytest.mark.parametrize(
