@@ -64,7 +64,6 @@ class Republisher:
         self._loop = loop
         self._between_ticks = between_ticks
         self._run_now = run_now
-        self._log = log
         self._problems = ProblemLog(log)
         self._bugs = BugLog(log, "the ranking waits for the next tick")
         self._clock = clock
@@ -146,9 +145,7 @@ class Republisher:
         done = {outcome.policy for outcome in outcomes if outcome.result is Result.DONE}
         for policy, plan in planned:
             if policy.key in done:
-                added = [_instance(change.field) for change in plan.changes if not change.before]
-                removed = [_instance(change.field) for change in plan.changes if not change.after]
-                self._log.info("ranking updated", policy=policy.key, added=added, removed=removed)
+                loop.reporter.explain_republish(plan)
         return [*map(str, problems), *(outcome.detail for outcome in outcomes if outcome.result is Result.FAILED)]
 
     def _plan(self, ranked: _Ranked, service: ServiceSnapshot) -> Plan | None:
@@ -170,8 +167,3 @@ class Republisher:
 def _serving(service: ServiceSnapshot) -> set[tuple[str, str | None]]:
     """Return the name and the pod's UID of each instance that takes requests."""
     return {(instance.name, instance.uid) for instance in service.instances if instance.serving}
-
-
-def _instance(field: str) -> str:
-    """Return the instance whose weight a plan's change is about."""
-    return field.removeprefix("weight ")

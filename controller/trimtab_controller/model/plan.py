@@ -315,13 +315,14 @@ class ReplicaCapacity:
 
     rps: float
     is_measured: bool
+    unit: str = "requests/s"
 
     def __str__(self) -> str:
         """State the figure, and whether it is measured or only a lower bound."""
         rps = f"{float(f'{self.rps:.3g}'):g}"  # three digits, without an exponent
         if self.is_measured:
-            return f"{rps} requests/s (measured)"
-        return f"at least {rps} requests/s (a lower bound: no replica has been seen near saturation)"
+            return f"{rps} {self.unit} (measured)"
+        return f"at least {rps} {self.unit} (a lower bound: no replica has been seen near saturation)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -488,11 +489,13 @@ class Plan:
     """Lowers a running workload's replicas, after `hpa` is written. `scale` is for sleeping and waking."""
     limit_trial: str = ""
     """What the last trial of the concurrency limit showed; empty if there has been none."""
+    unwritten: tuple[Change, ...] = ()
+    """The changes that became holds because their write failed or was refused."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Convert the plan to plain JSON types for `-o json`, without the internal breakdown, guard and need."""
+        """Convert the plan to plain JSON types for `-o json`, without its internal fields."""
         shown: dict[str, Any] = to_json_types(replace(self, breakdown=None))
-        del shown["breakdown"], shown["guard"], shown["need"]
+        del shown["breakdown"], shown["guard"], shown["need"], shown["unwritten"]
         if self.level is not None and self.level.objectives:
             measured = {objective.name: objective.measured for objective in self.level.objectives}
             if measured.keys() & {"ttft", "itl"}:  # the control signal is not a latency that anyone has seen

@@ -79,4 +79,5 @@ def apply_outcomes(plans: Iterable[Plan], outcomes: Iterable[Outcome]) -> tuple[
 def _replace_changes_with_holds(plan: Plan, stopped: Mapping[Actuator, Hold]) -> Plan:
     """Remove a plan's changes for the stopped actuators, and add their holds instead."""
     changes = tuple(change for change in plan.changes if change.actuator not in stopped)
-    return replace(plan, changes=changes, holds=(*plan.holds, *stopped.values()))
+    unwritten = tuple(change for change in plan.changes if change.actuator in stopped)
+    return replace(plan, changes=changes, holds=(*plan.holds, *stopped.values()), unwritten=unwritten)

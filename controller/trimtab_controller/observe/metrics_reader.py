@@ -69,7 +69,8 @@ class MetricsReader:
                     metrics.scrape_seconds = server.signals.scrape_seconds(key)
             answer.policies |= part.policies
             answer.signal_queries |= part.signal_queries
-            answer.problems += part.problems
+            is_shared = self._is_shared(url)
+            answer.problems += [each if is_shared else each.limited_to(part.policies) for each in part.problems]
         return answer
 
     def read_former_rates(self, policy: LoadPolicy, at: float, deadline: Deadline) -> Mapping[str, float] | None:
@@ -87,6 +88,13 @@ class MetricsReader:
     def close(self) -> None:
         """Close the connections that are not in use."""
         self._drop_idle({}, max_spare=0)
+
+    def reads_shared_server(self, policy: LoadPolicy) -> bool:
+        """Return whether a policy's metrics come from `--prometheus-url`."""
+        return policy.spec.has_signals and self._is_shared(self._url_of(policy))
+
+    def _is_shared(self, url: str) -> bool:
+        return url == self._settings.prometheus_url.rstrip("/")
 
     def _url_of(self, policy: LoadPolicy) -> str:
         return (policy.spec.signals.prometheus or self._settings.prometheus_url).rstrip("/")

@@ -35,6 +35,7 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import read_only, retain_only
 from trimtab_controller.model.traffic import Traffic
+from trimtab_controller.observe.attribution import attribute_problems
 from trimtab_controller.observe.bullmq import BullMqReader
 from trimtab_controller.observe.diagnosis.instance_warnings import (
     describe_unread_services,
@@ -187,10 +188,23 @@ class Observer:
                 policy, services[key], own_metrics, published[key].namesake_length, backlog_warnings
             )
         metrics_problems = [problem for problem in metrics.problems if problem not in expected]
+        needs = {policy.key: self._shared_systems(policy) for policy in policies}
+        kube_views = {key: view for key, view in views.items() if KUBERNETES in needs[key]}
+        kube_problems = attribute_problems(kube_problems, kube_views)
+        redis_problems = attribute_problems(redis_problems, published)
         problems = dict.fromkeys([*metrics_problems, *warnings, *kube_problems, *redis_problems])
         systems = (*((PROMETHEUS,) if scraped else ()), REDIS, *((KUBERNETES,) if uses_kubernetes else ()))
         states = read_only({key: view.state for key, view in published.items()})
-        return Snapshot(at, read_only(services), tuple(problems), systems, states)
+        return Snapshot(at, read_only(services), tuple(problems), systems, states, read_only(needs))
+
+    def _shared_systems(self, policy: LoadPolicy) -> tuple[str, ...]:
+        """Return the systems that a policy needs, of those that the controller's flags name."""
+        is_needed = {
+            PROMETHEUS: self.metrics.reads_shared_server(policy),
+            REDIS: True,
+            KUBERNETES: self._kube is not None and needs_kubernetes(policy),
+        }
+        return tuple(system for system in is_needed if is_needed[system])
 
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
@@ -440,7 +454,8 @@ def build_instances(
                 continue
             endpoint = None
         optional = fresh_optional_signals(policy, metrics, name, read_at)
-        instances.append(_build_instance(name, endpoint, pod, samples[name], optional))
+        instance = _build_instance(name, endpoint, pod, samples[name], optional)
+        instances.append(replace(instance, scrape_failed=True) if metrics.has_failed_scrape(name) else instance)
     return tuple(instances)
 
 

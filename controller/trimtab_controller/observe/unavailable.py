@@ -39,17 +39,16 @@ class UnavailableServers:
         """Return the instances, with those marked as down that have no pod, a failing scrape and no fresh sample.
 
         A pod is left to its readiness probe, which does not depend on Prometheus' network path or scrape timeout.
-        If no target is up, that path is the likelier cause, so further instances are only marked as unreachable.
+        If no target is up, that path is the likelier cause, so the failing ones are only marked as unreachable.
         """
         up = metrics.up()
         down = {name for name in self._down.pop(policy, ()) if up.get(name) != 1.0}
         if metrics.problem is None:
             down &= {instance.name for instance in instances if instance.pod is None}
             failing = [one for one in instances if one.pod is None and up.get(one.name) == 0.0]
-            silent = {instance.name for instance in failing if not any_fresh(instance.signals)}
-            if silent and any(up.get(instance.name) == 1.0 for instance in instances):
-                down |= silent
-            elif unreachable := silent - down:
+            if any(up.get(instance.name) == 1.0 for instance in instances):
+                down |= {instance.name for instance in failing if not any_fresh(instance.signals)}
+            elif unreachable := {instance.name for instance in failing} - down:
                 instances = tuple(replace(one, unreachable=one.name in unreachable) for one in instances)
         if not down:
             return instances

@@ -5,6 +5,7 @@ from typing import Any
 
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import ERRORS, Signal
+from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.socket_wait import warn_scrape_timeouts
 from trimtab_controller.model.objective import measure_instance
 from trimtab_controller.model.plan import EndpointState, RankedEndpoint
@@ -18,10 +19,8 @@ from trimtab_controller.report.in_force import InForce, find_publish_failure
 from trimtab_controller.report.traffic_share import measure_shares
 
 MAX_NOTES = 8
-UNREACHABLE = (
-    "its scrapes fail, `up` is 0. No other server is up, so it stays in use. "
-    "Check that it is running, and see the error under Status > Targets in Prometheus"
-)
+SEE_TARGETS = "See the error under Status > Targets in Prometheus"
+UNREACHABLE = f"scrapes fail, `up` is 0. No server is up, so none is taken out of use. {SEE_TARGETS}"
 
 
 def dashboard_figures(tick: PolicyTick, in_force: InForce) -> dict[str, float | None]:
@@ -102,7 +101,9 @@ def ready_servers(service: ServiceSnapshot) -> int | None:
 def newest_sample_at(service: ServiceSnapshot) -> float | None:
     """Return when a service's newest sample was taken, or None without one. Having no servers is a current reading."""
     samples = (sample for instance in service.instances for sample in instance.signals.values())
-    age_seconds = min((sample.age_seconds for sample in samples if isinstance(sample, Fresh | Stale)), default=None)
+    # If the query for the timestamps has failed, a stale sample's age is only an assumption.
+    dated = (Fresh, Stale) if service.metrics_problem is None else (Fresh,)
+    age_seconds = min((sample.age_seconds for sample in samples if isinstance(sample, dated)), default=None)
     if age_seconds is not None:
         return service.metrics_at - age_seconds
     if known(service.backlog) is not None and not any(instance.signals for instance in service.instances):
@@ -150,7 +151,7 @@ def instance_rows(tick: PolicyTick, in_force: InForce) -> list[dict[str, Any]]:
             }
         )
     if not service.instances_complete:
-        why = "not observed now; its last weight is still in Redis"
+        why = "not observed now; this is its last published weight"
         gone: dict[str, Any] = {"endpoint": None, "state": EndpointState.STALE.value, "age": None, "why": why}
         gone |= {"share": None, "latency": None, "cache_hit_rate": None, "slo": dict.fromkeys(objectives)}
         unseen = weights.keys() - {instance.name for instance in service.instances}
@@ -175,20 +176,26 @@ def service_status(tick: PolicyTick) -> tuple[str, str]:
         return "asleep", next(why, "no replica runs")
     if scale is not None and publish is not None and publish.asleep and tick.service.ready_pods == 0:
         return "asleep", "cold start in progress; no server is ready yet"
-    return slo_status(level)
+    status, explanation = slo_status(level)
+    serving = [instance for instance in tick.service.instances if instance.serving]
+    if status in {"kept", "idle"} and serving and all(instance.scrape_failed for instance in serving):
+        return "unknown", "the last scrape of every server failed, so the figures are from before that"
+    return status, explanation
 
 
-def dashboard_notes(policy: LoadPolicy, tick: PolicyTick, problems: Iterable[Problem]) -> list[dict[str, str]]:
+def dashboard_notes(
+    policy: LoadPolicy, tick: PolicyTick, problems: Iterable[Problem], in_force: InForce
+) -> list[dict[str, str]]:
     """Return the notes about a service, such as missing data, overload and holds, the most severe first."""
     plan, notes = tick.plan, list[tuple[str, str]]()
     if tick.service.metrics_problem is not None:
         notes.append(("no data", f"Prometheus: {tick.service.metrics_problem}"))
     failure = find_publish_failure(tick)
     if failure is not None:
-        notes.append(("not published", f"{failure.reason}. The limit and weights shown are the last published ones."))
+        notes.append(("not published", f"{str(failure.reason).rstrip('.')}. {_describe_published(in_force)}"))
     if timeouts := warn_scrape_timeouts(policy, tick.service.instances):
         notes.append(("warning", timeouts))
-    notes += [("down", f"{each.name}: {UNREACHABLE}") for each in tick.service.instances if each.unreachable]
+    notes += _scrape_notes(tick.service)
     if plan.overload is not None:
         notes.append(("overloaded", str(plan.overload.reason)))
     rows = (plan.publish and plan.publish.endpoints) or ()
@@ -201,5 +208,23 @@ def dashboard_notes(policy: LoadPolicy, tick: PolicyTick, problems: Iterable[Pro
     if queue is not None and queue.due:
         hours = (queue.due[0].at - tick.service.at) / 3600.0
         when = f"the first are due in {hours:.1f} h" if hours > 0.0 else "the first are late"
-        notes.append(("can wait", f"{sum(step.requests for step in queue.due)} requests; {when}"))
+        requests = sum(step.requests for step in queue.due)
+        notes.append(("can wait", f"{requests} {'request' if requests == 1 else 'requests'}; {when}"))
     return [{"is": kind, "text": text} for kind, text in notes[:MAX_NOTES]]
+
+
+def _describe_published(in_force: InForce) -> str:
+    """Say what is left in Redis after a publish has failed."""
+    if in_force.has_expired:
+        return "The last published limit and weights have expired."
+    if in_force.limit is None and not in_force.weights:
+        return "No published limit or weights are known."
+    return "The limit and weights shown are the last published ones."
+
+
+def _scrape_notes(service: ServiceSnapshot) -> list[tuple[str, str]]:
+    """Return one note for all servers that stay in use although their scrapes fail, if there are any."""
+    if unreachable := [instance.name for instance in service.instances if instance.unreachable]:
+        return [("down", f"{list_instances(unreachable)}: {UNREACHABLE}")]
+    failed = [instance.name for instance in service.instances if instance.serving and instance.scrape_failed]
+    return [("warning", f"the last scrape of {list_instances(failed)} failed. {SEE_TARGETS}")] if failed else []

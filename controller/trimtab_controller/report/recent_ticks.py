@@ -7,6 +7,7 @@ from array import array
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import filterfalse
 from math import isnan, nan
 from typing import Any, NamedTuple
 
@@ -18,7 +19,6 @@ from trimtab_controller.model.backlog_report import backlog_report
 from trimtab_controller.model.objective import measure_instance
 from trimtab_controller.model.plan import Change, Plan
 from trimtab_controller.model.problem import Problem
-from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import any_fresh, fresh_signal_value
 from trimtab_controller.model.slo_status import objective_as_json
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
@@ -36,22 +36,21 @@ from trimtab_controller.report.dashboard_data import (
 from trimtab_controller.report.dashboard_problems import DashboardProblems
 from trimtab_controller.report.gpu_pools import GpuPoolHistory
 from trimtab_controller.report.in_force import InForce, find_publish_failure, values_in_force
+from trimtab_controller.report.recent_changes import RecentChange, RecentChanges, TickNews
 from trimtab_controller.report.scale_up_status import scale_up_status
 from trimtab_controller.report.traffic_share import measure_shares
-from trimtab_controller.report.weight_shifts import WeightShifts
+from trimtab_controller.report.weight_shifts import is_weight
 
 MAX_TICKS = 240
 """The ticks kept per policy: one hour at the default interval."""
 MAX_TOTAL_TICKS = 120_000
 """The ticks kept across all policies, which bounds memory. With over 500 policies, each keeps fewer."""
-MAX_CHANGES = 50
 MAX_CHARTED_INSTANCES = 40
 """The instances that get their own chart line: unhealthy ones first, then those with the largest weight."""
 SCHEDULE_LOOKAHEAD_SECONDS = 86_400.0
 FIGURES = tuple(dashboard_figures(PolicyTick(Plan("", 0.0), ServiceSnapshot("", 0.0, ())), InForce()))
 CHANGE_KINDS = ("weight", "limit", "minReplicas", "maxReplicas")
 """Change counters that start at 0, so that an alert sees the first change as an increase."""
-_EJECTED = frozenset({Code.Failing, Code.Rejecting, Code.Slow})
 
 
 class _PackedTick(NamedTuple):
@@ -73,15 +72,13 @@ class PolicyHistory:
 
     Args:
         past: each tick's chart data.
-        moves: recent changes, each with its time and whether it was applied.
-        shifts: the large changes of weights that the last tick has completed.
         data_at: when the newest sample was taken.
         problems: the last tick's warnings about this policy alone.
         standing: the service's SLO status, and when that began.
+        changes_since_status: the net change of each value other than a weight since then.
         changed: the number of applied changes, by kind.
         limit: the concurrency limit that this replica last set.
         expires: when the ranking in Redis expires.
-        last_summary: the blocked changes, failures and changes of the last tick, to avoid logging them again.
         journaled_at: when a journal record was last written.
         limit_trial: the last trial of the concurrency limit that was journaled.
         reporting: the instances that have reported metrics.
@@ -92,36 +89,33 @@ class PolicyHistory:
     since: float = 0.0
     last: PolicyTick | None = None
     past: deque[_PackedTick] = field(default_factory=lambda: deque(maxlen=MAX_TICKS))
-    moves: deque[tuple[float, bool, Change]] = field(default_factory=lambda: deque(maxlen=MAX_CHANGES))
+    changes: RecentChanges = field(default_factory=RecentChanges)
     in_force: InForce = field(default_factory=InForce)
-    weight_shifts: WeightShifts = field(default_factory=WeightShifts)
-    shifts: tuple[Change, ...] = ()
     data_at: float | None = None
     problems: tuple[Problem, ...] = ()
     standing: tuple[str, float] = ("", 0.0)
+    changes_since_status: tuple[RecentChange, ...] = ()
     changed: Counter[str] = field(default_factory=Counter)
     limit: int | None = None
     expires: float | None = None
-    last_summary: tuple[object, object] = (((), ()), ())
     journaled_at: float = 0.0
     limit_trial: str = ""
     overloaded: bool = False
     reporting: set[str] = field(default_factory=set)
     silent_instances: set[str] = field(default_factory=set)
 
-    def add(self, tick: PolicyTick) -> None:
-        """Record a tick: update the charts' data, the recent changes, the SLO status and the change counters."""
+    def add(self, tick: PolicyTick) -> TickNews:
+        """Record a tick in the charts' data, the recent changes, the status and the counters; return what to log."""
+        self.in_force = values_in_force(tick, self.in_force)
+        news = self.changes.record_tick(tick, self.in_force)
+        tick = news.tick
         plan = tick.plan
         before = known(tick.service.published)
         # Only the journal needs the breakdown, which would double the memory held.
         self.last = replace(tick, plan=replace(plan, breakdown=None))
-        now, _ = service_status(tick)
-        if now != self.standing[0]:
-            self.standing = now, plan.at
-        self.in_force = values_in_force(tick, self.in_force)
-        self.data_at = newest_sample_at(tick.service) or self.data_at
+        self._track_status(tick)
+        self._track_data_time(tick.service)
         self.past.append(self._pack_chart_values(tick))
-        self._record_changes(tick)
         publish = plan.publish if tick.applied else None
         if find_publish_failure(tick) is None:
             self.limit = None if publish is None else publish.limit
@@ -133,19 +127,30 @@ class PolicyHistory:
             if not self.changed:
                 self.changed.update(dict.fromkeys(CHANGE_KINDS, 0))
             self.changed.update([change_kind(change.field) for change in plan.changes])
+        return news
 
-    def _record_changes(self, tick: PolicyTick) -> None:
-        """Add a tick's changes to the recent ones. Of the weights, only ejections and large changes count."""
-        plan = tick.plan
-        rows = None if plan.publish is None or find_publish_failure(tick) else plan.publish.endpoints
-        self.shifts = () if rows is None else tuple(self.weight_shifts.update(rows))
-        changes = {
-            change.field: change
-            for change in plan.changes
-            if change.reason.code in _EJECTED or not isinstance(change.before or change.after, float)
-        }
-        changes |= {change.field: change for change in reversed(self.shifts)}  # the dashboard shows the last first
-        self.moves.extend((plan.at, tick.applied, change) for change in changes.values())
+    def add_republish(self, plan: Plan) -> None:
+        """Record a ranking that was published between two ticks."""
+        if plan.publish is not None and plan.publish.endpoints is not None:
+            weights = {row.instance: row.weight for row in plan.publish.endpoints}
+            self.changes.record_republish(plan, self.in_force._replace(weights=weights))
+
+    def _track_status(self, tick: PolicyTick) -> None:
+        """Update the SLO status, and the net changes other than weights since it began."""
+        status, _ = service_status(tick)
+        since_status = {each.change.field: each for each in self.changes_since_status}
+        if status != self.standing[0]:
+            self.standing = status, tick.plan.at
+            since_status = {}
+        for change in filterfalse(is_weight, tick.plan.changes):
+            first = since_status[change.field].change if change.field in since_status else change
+            since_status[change.field] = RecentChange(tick.plan.at, tick.applied, replace(change, before=first.before))
+        self.changes_since_status = tuple(since_status.values())
+
+    def _track_data_time(self, service: ServiceSnapshot) -> None:
+        """Advance the time of the newest sample. An undated sample counts as old, which must not move it back."""
+        times = (self.data_at, newest_sample_at(service))
+        self.data_at = max((at for at in times if at is not None and at <= service.at), default=None)
 
     def _pack_chart_values(self, tick: PolicyTick) -> _PackedTick:
         """Pack a tick's figures and the values of its charted instances into one array."""
@@ -209,8 +214,9 @@ class PolicyHistory:
             "backlog": backlog_report(tick.service.backlog),
             "instances": instance_rows(tick, self.in_force),
             "share_not_measured": measure_shares(tick.service).not_measured,
-            "notes": dashboard_notes(self.policy, tick, self.problems),
+            "notes": dashboard_notes(self.policy, tick, self.problems, self.in_force),
             "standing": {"is": now, "since": self.standing[1], "text": text},
+            "changes_since_status": [_change_as_json(*each) for each in self.changes_since_status],
             "scale_up": scale_up_status(spec, tick),
             **rules,
         }
@@ -237,23 +243,29 @@ class RecentTicks:
             if service.past.maxlen != max_ticks:
                 service.past = deque(service.past, max_ticks)
         self.services = services
+        self.problems.retain_only(active)
         self.gpu_pools.keep({policy.gpu_pool.key for policy in active.values() if policy.gpu_pool})
 
     def _new_service(self) -> PolicyHistory:
         """Create an empty policy history whose counters start now."""
         return PolicyHistory(since=self.clock.time())
 
-    def add(self, tick: TickReport) -> list[tuple[PolicyHistory, PolicyTick]]:
-        """Record a finished tick for each of its policies, and return each one's history with its part of the tick."""
-        parts = [(self.services.setdefault(part.plan.policy, self._new_service()), part) for part in tick.parts()]
-        for service, part in parts:
-            service.add(part)
+    def add(self, tick: TickReport) -> list[tuple[PolicyHistory, TickNews]]:
+        """Record a finished tick for each of its policies, and return each one's history with what to log."""
+        reports = []
+        for part in tick.parts():
+            service = self.services.setdefault(part.plan.policy, self._new_service())
+            reports.append((service, service.add(part)))
         self.gpu_pools.add(tick.at, tick.plans)
-        return parts
+        return reports
 
     def overview(self) -> list[dict[str, Any]]:
         """Return a short JSON summary of each policy, for the dashboard's front page."""
-        return [_summarize(service) for service in tuple(self.services.values()) if service.policy is not None]
+        return [
+            {**_summarize(service), "own_dependencies": self.problems.own_as_json(key)}
+            for key, service in tuple(self.services.items())
+            if service.policy is not None
+        ]
 
     def service(self, policy: str, now: float) -> dict[str, Any] | None:
         """Return one policy's dashboard details, or the name of the replica that handles it; None if it is unknown."""
@@ -266,7 +278,7 @@ class RecentTicks:
             **service.latest(),
             **self.problems.as_json(policy),
             "schedules": _upcoming_windows(service.policy, now),
-            "moves": [_change_as_json(*move) for move in reversed(tuple(service.moves))],
+            "moves": [_change_as_json(*move) for move in reversed(service.changes.listed)],
             "gpu_pools": self.gpu_pools.as_json(policy),
             "past": _unpack_series(tuple(service.past)),
         }
@@ -280,7 +292,7 @@ def change_kind(what: str) -> str:
 def _summarize(service: PolicyHistory) -> dict[str, Any]:
     """Summarize a policy's last tick and last change for the overview, with fewer instances and columns."""
     latest = service.latest()
-    moves = tuple(service.moves)
+    moves = service.changes.listed
     rows = latest.get("instances")
     if rows is not None:
         columns = ("instance", "state", "weight", "share", "latency")

@@ -10,22 +10,21 @@ from structlog.typing import FilteringBoundLogger
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.problem import Problem
-from trimtab_controller.model.reason import WAITING
 from trimtab_controller.model.sample import Invalid, Sample, any_fresh, describe_sample
-from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
-from trimtab_controller.model.tick import PolicyTick, TickReport
+from trimtab_controller.model.snapshot import SYSTEMS, Instance, ServiceSnapshot
+from trimtab_controller.model.tick import TickReport
 from trimtab_controller.model.tick_record import decision_detail, decision_summary
 from trimtab_controller.model.traffic import NO_GATEWAY
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.problem_log import BugLog, ProblemLog, systems_down
+from trimtab_controller.report.recent_changes import TickNews
 from trimtab_controller.report.recent_ticks import PolicyHistory
 
 JOURNAL_REPEAT_SECONDS = 300.0
 """How often an unchanged decision is journaled again. Shorter gives fresher inputs but a larger journal."""
 MIN_POLICIES_TO_GROUP = 10
 """If this many policies fail for the same reason, they share one log line."""
-NOTABLE = frozenset({Result.REFUSED, Result.FAILED})
 MAX_NAMED_INSTANCES = 3
 """The number of instances that a message about missing metrics lists by name."""
 SYSTEM_BY_ACTUATOR = {"publish": "Redis", "hpa": "Kubernetes", "event": "Kubernetes"}
@@ -53,18 +52,18 @@ class TickReporter:
 
     def explain(self, tick: TickReport) -> None:
         """Report a finished tick: log its decisions and problems, and update the metrics, health and journal."""
-        parts = self.metrics.history.add(tick)
-        gaps = [line for service, part in parts if (line := detect_silent_instances(part.service, service))]
+        reports = self.metrics.history.add(tick)
+        gaps = [line for service, each in reports if (line := detect_silent_instances(each.tick.service, service))]
         read = frozenset(tick.snapshot.asked) - systems_down(tick.snapshot.problems)
         problems = [*tick.snapshot.problems, *gaps, *_write_problems(tick.outcomes, read)]
         warnings: dict[str, list[Problem]] = defaultdict(list)
         for problem in (*tick.snapshot.problems, *gaps):  # a failed write is already a hold
             warnings[problem.policy].append(problem)
-        for service, part in parts:
-            service.problems = tuple(warnings.get(part.plan.policy, ()))
-            self._report_decision(service, part, problems)
-            self._log_weight_shifts(service, part)
-            self._log_overload(service, part.plan)
+        for service, news in reports:
+            service.problems = tuple(warnings.get(news.tick.plan.policy, ()))
+            self._report_decision(service, news, problems)
+            self._log_weight_shifts(news)
+            self._log_overload(service, news.tick.plan)
         for outcome in tick.outcomes:
             if outcome.result is Result.REPLACED:
                 self.log.warning("replaced", policy=outcome.policy, message=outcome.detail)
@@ -73,7 +72,7 @@ class TickReporter:
         self.problems.report(
             problems, tick.at, self.metrics.history.services.keys() - {plan.policy for plan in tick.plans}
         )
-        self.metrics.history.problems.record_tick(problems, tick.snapshot.asked, tick.at)
+        self.metrics.history.problems.record_tick(problems, tick.snapshot)
         failed = systems_down(problems)
         systems_asked = [system for system in self.systems if system in tick.snapshot.asked]
         self.metrics.dependencies(systems_asked, failed, tick.at)
@@ -82,13 +81,20 @@ class TickReporter:
         self.metrics.last_tick.set(tick.at)
         self.health.tick_done(len(tick.plans), systems_asked, failed)
 
-    def _log_weight_shifts(self, service: PolicyHistory, tick: PolicyTick) -> None:
+    def explain_republish(self, plan: Plan) -> None:
+        """Report a ranking that was published between two ticks, in the log and on the dashboard."""
+        if (service := self.metrics.history.services.get(plan.policy)) is not None:
+            service.add_republish(plan)
+        added = [change.field.removeprefix("weight ") for change in plan.changes if not change.before]
+        removed = [change.field.removeprefix("weight ") for change in plan.changes if not change.after]
+        self.log.info("ranking updated", policy=plan.policy, added=added, removed=removed)
+
+    def _log_weight_shifts(self, news: TickNews) -> None:
         """Log the large changes of weights that came in steps too small for a decision's log line."""
-        logged = {change.field for change in tick.plan.changes}
-        shifts = tuple(change for change in service.shifts if change.field not in logged)
-        if shifts:
-            sentence = Plan(tick.plan.policy, tick.plan.at, changes=shifts).sentence(applied=tick.applied)
-            self.log.info("weights shifted", policy=tick.plan.policy, message=sentence)
+        plan = news.tick.plan
+        if news.shifts:
+            sentence = Plan(plan.policy, plan.at, changes=news.shifts).sentence(applied=news.tick.applied)
+            self.log.info("weights shifted", policy=plan.policy, message=sentence)
 
     def _log_overload(self, service: PolicyHistory, plan: Plan) -> None:
         """Log a warning when a service becomes overloaded, and a message when it recovers."""
@@ -106,22 +112,15 @@ class TickReporter:
         elif now is None and was:
             self.log.info("overload over", policy=plan.policy)
 
-    def _report_decision(self, service: PolicyHistory, tick: PolicyTick, problems: list[Problem]) -> None:
+    def _report_decision(self, service: PolicyHistory, news: TickNews, problems: list[Problem]) -> None:
         """Log a policy's decision if it differs from the last one, and journal it if it is new, applied or due."""
-        # Log a repeated hold only once, and likewise a change that an observe-only policy plans in every tick.
-        # Waiting for the next step is never logged.
+        tick, is_news, _ = news
         plan = tick.plan
-        holds = tuple((h.field, h.reason.code) for h in plan.holds if h.reason.code not in WAITING)
-        summary = (holds, tuple((o.actuator, o.result) for o in tick.outcomes if o.result in NOTABLE))
-        changes = tuple((c.field, c.before, c.after) for c in plan.changes)
-        previous = service.last_summary
-        service.last_summary = (summary, changes)
-        is_news = summary != previous[0] or (bool(changes) and changes != previous[1])
         if is_news:
             self.log.info("decision", **decision_summary(tick))
         at = tick.service.at
-        has_content = bool(changes or plan.holds)
-        is_due = is_news or (changes and tick.applied) or at - service.journaled_at >= JOURNAL_REPEAT_SECONDS
+        has_content = bool(plan.changes or plan.holds)
+        is_due = is_news or (plan.changes and tick.applied) or at - service.journaled_at >= JOURNAL_REPEAT_SECONDS
         # A trial may end without a change, or between two ticks. `explain` shows it, but it is not worth a log line.
         has_new_trial = plan.limit_trial not in {"", service.limit_trial}
         if self.keep and (has_new_trial or (has_content and is_due)):
@@ -158,11 +157,12 @@ def _write_problems(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list
                 for policy, detail in policies.items()
                 if policy and same[detail] >= MIN_POLICIES_TO_GROUP
             }
-            problems += [
-                Problem(system, f"{same[d]} policies, such as {p}: {d}", partial=True) for d, p in shared.items()
-            ]
+            for detail, example in shared.items():
+                problem = Problem(system, f"{same[detail]} policies, such as {example}: {detail}", partial=True)
+                problems.append(problem.limited_to(policy for policy in policies if policies[policy] == detail))
         else:
-            problems.append(Problem(system, next(iter(policies.values()))))
+            problem = Problem(system, next(iter(policies.values())))
+            problems.append(problem if system in SYSTEMS else problem.limited_to(policies))  # or an external queue
     return problems
 
 

@@ -137,6 +137,54 @@ def test_the_only_server_is_shown_as_down(dashboard, place):
     assert place or "1 service, 1 with other problems" in text
 
 
+@BOTH_PAGES
+def test_two_outages_state_each_error_once(dashboard, place):
+    errors = {"Prometheus": "http://prometheus:9090: connection refused", "Redis": "redis:6379: Connection refused"}
+    dashboard.tick(
+        [replace(server, signals={}) for server in TWO],
+        problems=tuple(Problem(*each) for each in errors.items()),
+        outcomes=(Outcome(KEY, "publish", Result.FAILED, errors["Redis"], "Redis"),),
+        metrics_problem=errors["Prometheus"],
+        published=Unknown(f"Redis: {errors['Redis']}"),
+        queue=Unknown(f"Redis: {errors['Redis']}"),
+    )
+    text = dashboard.open(place)
+    assert [text.count(error) for error in errors.values()] == [1, 1]
+    assert "Blocked" not in text
+
+
+def test_a_policys_own_prometheus_is_a_note_on_its_card_alone(dashboard):
+    dashboard.history.keep([POLICY, OTHERS[0]])
+    problem = Problem("Prometheus", "connection refused").limited_to([KEY])
+    dashboard.tick([], problems=(problem,), metrics_problem="connection refused", instances_complete=False)
+    assert dashboard.open("").count("Prometheus is unavailable") == 1
+    assert dashboard.each(".service", "node.textContent.includes('Prometheus is unavailable')") == [True, False]
+
+
+def test_an_old_verdict_and_an_old_error_have_their_age(dashboard):
+    dashboard.history.keep([policy(interval="5m", routing={}, slo={"latency": "1s"})])
+    assert "No problems. The SLO is met. Measured 1 s ago." in dashboard.open(KEY)
+    dashboard.clock.advance(240)
+    dashboard.refresh()
+    assert "The SLO was met 4 min ago." in dashboard.text()
+    assert "No problems" not in dashboard.text()
+
+    dashboard.tick([], problems=(Problem("Prometheus", "refused"),), metrics_problem="refused")
+    dashboard.clock.advance(180)
+    text = dashboard.open("")
+    assert "Prometheus was unavailable at the last check, 3 min ago" in text
+    assert "Last evaluated 3 min ago" in text
+
+
+@BOTH_PAGES
+def test_a_violation_names_the_changes_since_it_began(dashboard, place):
+    slow = [instance(name, latency=2.0) for name in "ab"]
+    dashboard.tick(slow)
+    dashboard.tick(slow[:1], published=published(6, {"a": 0.5, "b": 0.5}))
+    dashboard.tick([slow[0]], published=published(3, {"a": 0.9, "b": 0.1}))
+    assert "Trimtab changed limit 6 → 3." in dashboard.open(place)
+
+
 def test_the_page_is_dimmed_when_the_controller_stops(dashboard):
     assert "No problems" in dashboard.open(KEY)
     assert dashboard.each("main", "getComputedStyle(node).opacity") == ["1"]

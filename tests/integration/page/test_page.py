@@ -10,6 +10,7 @@ import pytest
 from support.browser import shown, text_of
 from support.eventually import PATIENCE_SECONDS
 
+from lab.clock import VirtualClock
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
@@ -81,7 +82,7 @@ def played(history, rules, latencies, ticks=8, hit_rates=None, refused_rps=None,
 
 @pytest.fixture
 def history():
-    return RecentTicks()
+    return RecentTicks(VirtualClock(START + 2 * INTERVAL))
 
 
 @pytest.fixture

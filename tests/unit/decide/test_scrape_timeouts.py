@@ -14,6 +14,7 @@ from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.observe.diagnosis.metric_warnings import MetricWarnings
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics
 from trimtab_controller.report.dashboard_data import dashboard_notes
+from trimtab_controller.report.in_force import InForce
 
 FAST = {Signal.SCRAPE_WAIT: 0.02, Signal.SCRAPE_SUCCESS: 1.0}
 LATE = FAST | {Signal.SCRAPE_WAIT: 3.0}
@@ -63,7 +64,7 @@ def test_plan_the_log_and_the_dashboard_get_the_warning():
     warnings.update(rules, service, PolicyMetrics())
     assert warnings.texts() == logged == [f"{rules.key}: warning: {warning}"]
     plan, _ = decide(rules, service, PolicyState())
-    assert {"is": "warning", "text": warning} in dashboard_notes(rules, PolicyTick(plan, service), ())
+    assert {"is": "warning", "text": warning} in dashboard_notes(rules, PolicyTick(plan, service), (), InForce())
 
 
 @pytest.mark.parametrize("path", ["docs/signals.md", "examples/embeddings/service.py"])

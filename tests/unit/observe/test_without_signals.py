@@ -24,10 +24,12 @@ from trimtab_controller.model.snapshot import (
     Unknown,
 )
 from trimtab_controller.model.state import PolicyState
+from trimtab_controller.model.tick import TickReport
 from trimtab_controller.model.traffic import EndpointTraffic, Traffic
 from trimtab_controller.observe import metrics_reader, observer
 from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.redis import RedisView
+from trimtab_controller.report.recent_ticks import RecentTicks
 
 A, B = "http://10.0.0.1:8000", "http://10.0.0.2:8000"
 LABELS = {"app": "draw"}
@@ -53,7 +55,7 @@ def load(tmp_path):
 
 @pytest.fixture
 def plans(load, monkeypatch, clock):
-    def run(traffic, activity=(), **sections):
+    def run(traffic, activity=(), history=None, **sections):
         policy = load(**sections).policies[0].policy
         view = KubeView(pods=Known(PODS), service_selector=Known(LABELS))
         if "scaling" in sections:
@@ -71,6 +73,9 @@ def plans(load, monkeypatch, clock):
             assert (snapshot.asked, snapshot.problems) == (("Redis", "Kubernetes"), ())
             assert decode_snapshot(encode_snapshot(service)) == service
             plan, state = decide(policy, service, state)
+            if history is not None:
+                history.keep([policy])
+                history.add(TickReport(snapshot.at, snapshot, (plan,)))
             yield plan
 
     return run
@@ -84,6 +89,25 @@ def test_the_services_pods_are_ranked_and_limited_before_any_gateway_reports(pla
 def test_the_faster_server_ranks_first(plans):
     *_, plan = plans(Known(Traffic()), {A: Activity(1, 0, 1, 0.8, 0.8), B: Activity(1, 0, 1, 0.4, 0.4)})
     assert [row.endpoint for row in plan.publish.endpoints] == [B, A]
+
+
+def test_the_dashboard_has_the_gateways_figures(plans):
+    history = RecentTicks()
+    activity = {A: Activity(1, 0, 1, 0.8, 0.8), B: Activity(3, 0, 3, 1.2, 1.2)}
+    list(plans(Known(Traffic()), activity, history, slo={"latency": "2s"}))
+
+    (service,) = history.overview()
+    assert (service["rate"], service["standing"]["is"], service["has_fresh_data"]) == (4, "kept", True)
+    rows = {row["instance"]: (row["share"], row["latency"]) for row in service["instances"]}
+    assert rows == {"p1": (0.25, pytest.approx(0.8)), "p2": (0.75, pytest.approx(0.4))}
+
+
+def test_without_a_gateways_report_the_dashboard_does_not_call_the_slo_met(plans):
+    history = RecentTicks()
+    list(plans(Known(None), history=history, slo={"latency": "2s"}))
+
+    (service,) = history.overview()
+    assert (service["rate"], service["standing"]["is"], service["has_fresh_data"]) == (None, "unknown", False)
 
 
 def test_a_server_that_rejects_the_gateways_requests_is_ejected(plans):

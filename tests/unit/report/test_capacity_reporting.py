@@ -27,7 +27,8 @@ def report(capacity, demand=None):
     plan = replace(decide(POLICY, service, PolicyState())[0], capacity=capacity, demand=demand)
     history = RecentTicks()
     history.keep([POLICY])
-    ((_, tick),) = history.add(TickReport(1.0, Snapshot(1.0, {POLICY.key: service}), (plan,)))
+    ((_, news),) = history.add(TickReport(1.0, Snapshot(1.0, {POLICY.key: service}), (plan,)))
+    tick = news.tick
     record = json.loads(json.dumps({"at": 1.0, **decision_summary(tick), **decision_detail(tick)}))
     return record, history.service(POLICY.key, 1.0)
 

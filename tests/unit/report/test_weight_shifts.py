@@ -14,20 +14,21 @@ from trimtab_controller.report.tick_reporter import TickReporter
 KEY = "models/web"
 
 
-def report(rankings, last_changes=()):
+def report(rankings, last_changes=(), interval_seconds=15):
     """Report a tick for each ranking in percent. Return the dashboard's rows, newest last, and the log."""
     with structlog.testing.capture_logs() as logs:
         reporter = TickReporter(structlog.get_logger(), Metrics(), Health(15.0), ())
-        for at, percents in enumerate(rankings, start=1):
+        for number, percents in enumerate(rankings, start=1):
+            at = number * interval_seconds
             rows = tuple(
                 RankedEndpoint("", name, 1, percent / 100, EndpointState.SERVING, 1.0, None, None, None, Code.Panic())
                 for name, percent in zip("abcdefgh", percents, strict=False)
             )
-            changes = last_changes if at == len(rankings) else ()
+            changes = last_changes if number == len(rankings) else ()
             plan = Plan(KEY, at, Publish(rows, None, False, 60.0), changes=changes)
             snapshot = Snapshot(at, {KEY: ServiceSnapshot(KEY, at, ())})
             reporter.explain(TickReport(at, snapshot, (plan,), acted=frozenset({KEY})))
-    moves = reporter.metrics.history.services[KEY].moves
+    moves = reporter.metrics.history.services[KEY].changes.listed
     return [(change.field, change.before, change.after) for _, _, change in moves], logs
 
 
@@ -65,3 +66,23 @@ def test_a_change_that_its_decision_logs_is_not_logged_twice():
     rows, logs = report([(57, 43), (25, 75)], changes)
     assert len(rows) == 2
     assert [line["event"] for line in logs] == ["decision"]
+
+
+@pytest.mark.parametrize("interval_seconds", [15, 300])
+def test_a_shift_starts_from_the_weight_that_was_in_force_and_not_from_the_last_row(interval_seconds):
+    rankings = [(a, 100 - a) for a in (50, 46, 42, *[39] * 10, 33)]
+    rows, logs = report(rankings, interval_seconds=interval_seconds)
+    assert rows == [("weight a", 0.39, 0.33)]
+    assert logs[0]["message"].startswith("weight a 0.39 -> 0.33")
+
+
+def test_a_small_change_that_a_decision_logs_has_a_row():
+    changes = (Change("weight a", 0.5, 0.63, Code.Panic()), Change("weight b", 0.5, 0.37, Code.Panic()))
+    rows, _ = report([(50, 50), (63, 37)], changes)
+    assert rows == [("weight a", 0.5, 0.63), ("weight b", 0.5, 0.37)]
+
+
+def test_the_weights_of_a_large_fleet_do_not_push_out_the_limit():
+    weights = (Change(f"weight s{number}", 0.01, 0.02, Code.Panic()) for number in range(100))
+    rows, _ = report([(50, 50)], (Change("limit", 8, 4, Code.Panic()), *weights))
+    assert (rows[-1], len(rows)) == (("limit", 8, 4), 51)

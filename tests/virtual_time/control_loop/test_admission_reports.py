@@ -31,6 +31,8 @@ def test_refused_and_late_requests_are_slo_violations_in_every_report(world, ove
     assert overloaded.metric("trimtab_admission_violation_ratio", policy=world.plain) is None
     page = overloaded.app.metrics.history.service(world.chat, world.clock.time())
     assert (page["standing"]["is"], page["waiting"], page["refused"], page["late"]) == ("over", 12, 20, 4)
+    assert page["admitted"] == 15
+    assert [page["past"][figure][-1] for figure in ("waiting", "admitted", "refused", "late")] == [12, 15, 20, 4]
     assert world.hpa_bounds()[0] > 3
 
     settings = world.settings(journal=str(tmp_path / "journal"))

@@ -15,6 +15,7 @@ def test_waiting_jobs_and_those_that_await_a_retry_are_reported(world, tmp_path,
     controller = world.start_controller(journal=str(tmp_path / "journal"))
     assert controller.metric("trimtab_jobs", policy=world.chat, state="waiting") == 3
     assert controller.metric("trimtab_jobs", policy=world.plain, state="waiting") is None
+    assert controller.app.metrics.history.service(world.chat, world.clock.time())["queued_jobs"] == 3
     assert parse_ranking(world.redis.get(keys.ranking)).jobs == Admission(queue="chat", slots=5)
     settings = world.settings(journal=str(tmp_path / "journal"))
     assert status(settings, as_json=False, watch_seconds=None, clock=world.clock) == 0

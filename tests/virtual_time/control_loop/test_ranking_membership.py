@@ -161,6 +161,8 @@ def test_a_change_in_readiness_is_published_without_a_tick_or_prometheus(world, 
     assert (ticks(controller), world.limit(world.chat)) == (ticks_before, 15)
     updates = [(line["added"], line["removed"]) for line in controller.lines("ranking updated")]
     assert updates == [([], ["chat-0"]), ([], ["chat-1"]), (["chat-new"], [])]
+    moves = controller.app.metrics.history.service(world.chat, world.clock.time())["moves"]
+    assert (moves[0]["field"], moves[0]["before"]) == ("weight chat-new", None)
 
     world.to_prometheus.heal()
     world.finish_next_tick()

@@ -57,6 +57,8 @@ def test_the_reports_show_a_late_backlog_and_its_calculation(world, start, tmp_p
     record = [row for row in map(json.loads, journal.read_text().splitlines()) if "inputs" in row][-1]
     explained = format_explanation({"record": record, "age_seconds": 0.0, "since": []}, Style())
     assert f"backlog: {record['backlog']['waiting']} waiting" in explained
+    assert "tasks/s (measured)" in explained
+    assert "requests/s" not in explained
 
     assert plan(world.settings(), as_json=False, clock=world.clock) == 0
     printed = capsys.readouterr().out

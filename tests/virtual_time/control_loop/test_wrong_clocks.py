@@ -39,7 +39,7 @@ def test_the_log_and_the_dashboard_warn_while_metrics_stay_fresh(world, monkeypa
     set_controllers_clock_ahead(world, monkeypatch, seconds)
     controller = world.start_controller()
     assert [words in line["message"] for line in controller.lines("problem")] == [True]
-    (dependency,) = controller.app.metrics.history.problems.as_json()["dependencies"]
+    (dependency,) = controller.app.metrics.history.service(world.plain, world.clock.time())["dependencies"]
     assert (words in dependency["error"], dependency["is_down"]) == (True, False)
     assert len(set(world.weights(world.plain).values())) == REPLICAS
 

@@ -92,6 +92,7 @@ class World:
         self.store.create("namespaces", "", {"metadata": {"name": self.namespace}}, "test")
         api_server = Server(Router(self.store), Faults())
         stack.callback(api_server.stop)
+        self._prometheus_port = prometheus.port
         self.to_prometheus = self._link(prometheus.port)
         self.to_redis = self._link(redis.port)
         self._api_port = int(api_server.url.rpartition(":")[2])
@@ -130,6 +131,10 @@ class World:
     def second_link_to_kubernetes(self):
         """Return a link for another controller, which stays up when `to_kubernetes` is broken."""
         return self._link(self._api_port)
+
+    def second_link_to_prometheus(self):
+        """Return a link that stands in for a policy's own Prometheus."""
+        return self._link(self._prometheus_port)
 
     def start_controller(self, **overrides):
         """Start a controller at the next whole interval, and run its first tick."""

@@ -75,6 +75,7 @@ class PolicyMetrics:
         cause: a diagnosis of the scrape targets or the rate window, if they are at fault.
         selector_hint: a description of series that almost match the selector, if any.
         age_unknown: whether there is no `up` series from which to tell the samples' age.
+        interrupted: the instances with values whose series have ended, so that only a look back can date them.
         unlabelled: the instances whose kubelet exports no `container` label.
         addresses: the addresses of each instance that is scraped at more than one.
         scrape_seconds: the measured scrape interval in seconds, if known.
@@ -94,6 +95,7 @@ class PolicyMetrics:
     cause: str = ""
     selector_hint: str = ""
     age_unknown: bool = False
+    interrupted: frozenset[str] = frozenset()
     unlabelled: frozenset[str] = frozenset()
     addresses: dict[str, tuple[str, ...]] = field(default_factory=dict)
     scrape_seconds: float | None = None
@@ -116,6 +118,12 @@ class PolicyMetrics:
     def up(self) -> Mapping[str, float]:
         """Return 1 for each target whose last scrape succeeded, and 0 for the other targets."""
         return self.values.get(ScrapeInfo.TARGET, {})
+
+    def has_failed_scrape(self, name: str) -> bool:
+        """Return whether an instance's last scrape failed. Where `up` is not read, the end of its series shows that."""
+        if name in self.up():
+            return self.up()[name] == 0.0
+        return name in self.interrupted and self.newest(name) is not None
 
     def never_up(self) -> set[str]:
         """Return the targets whose scrapes have failed for as far back as Prometheus was asked."""

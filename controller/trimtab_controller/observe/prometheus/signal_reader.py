@@ -250,6 +250,8 @@ def _date_stale_samples(runner: QueryRunner, queries: QueriesByPolicy) -> None:
     undated = [
         key for key in queries if lacks_age(runner.metrics[key]) and ScrapeInfo.NEWEST not in runner.metrics[key].failed
     ]
+    for metrics in (runner.metrics[key] for key in undated):
+        metrics.interrupted = frozenset(name for name in metrics.names() if metrics.newest(name) is None)
     runner.run_all(batch_queries(map(last_seen_query, _age_queries(queries, undated))))
     if runner.down is None:
         for key in undated:

@@ -63,8 +63,8 @@ function capacityFigure({ capacity }) {
   const rate = `${Number(capacity.rps.toPrecision(3))}/s`;
   return capacity.is_measured ? figure("capacity per replica", rate, "measured") : figure("capacity per replica", `at least ${rate}`, "lower bound: not yet seen near saturation");
 }
-function demandFigure({ demand }) {
+function demandFigure({ demand, has_fresh_data: isFresh }) {
   if (!demand) return null;
   const unit = demand.unit === "tokens/s" ? "output tokens plus weighted uncached input tokens; " : "";
-  return h("div", { class: "demand" }, figure("demand", demand.summary, `${unit}rounded up, before bounds, schedules and the scale-down delay`));
+  return h("div", { class: "demand" }, figure(isFresh ? "demand" : "demand, from earlier data", demand.summary, `${unit}rounded up, before bounds, schedules and the scale-down delay`));
 }

@@ -24,6 +24,9 @@ const sentence = (text) => (/[.?!]$/.test(text) ? text : `${text}.`);
 const plural = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 
 function change(move) {
-  const show = (value) => (!known(value) ? "none" : move.field.startsWith("weight ") ? percent(value) : String(value));
+  const rounded = (value) => (typeof value === "number" && !Number.isInteger(value) ? Number(value.toPrecision(3)) : value);
+  const share = percent(move.before) === percent(move.after) ? (value) => `${Number((value * 100).toPrecision(3))} %` : percent;
+  const show = (value) => (!known(value) ? "none" : move.field.startsWith("weight ") ? share(value) : rounded(value));
   return `${move.field} ${show(move.before)} → ${show(move.after)}`;
 }
+const describeMove = (move) => `${move.written ? "" : "not applied: "}${change(move)}`;

@@ -15,13 +15,11 @@ const STANDING = {
 function standing(service) {
   const now = service.standing;
   if (!now || !STANDING[now.is]) return null;
-  const moves = (service.moves || (service.move ? [service.move] : [])).filter((move) => move.at >= now.since && !move.field.startsWith("weight "));
-  const fields = new Map();
-  for (const move of moves) fields.set(move.field, { ...move, after: (fields.get(move.field) || move).after }); // the newest comes first
-  const did = [...fields.values()].map(change).join(", "), would = service.mode === "observe" ? "Trimtab would have changed" : "Trimtab changed";
+  const moves = service.changes_since_status, would = moves.some((move) => move.written) ? "Trimtab changed" : "Trimtab would have changed";
+  const did = moves.map((move) => (move.before === move.after ? `${move.field} and back to ${move.after}` : change(move))).join(", ");
   const summary = now.is !== "over" ? "" : did ? ` ${would} ${did}.` : " The limit and replica bounds have not changed since.";
   const since = now.is === "unset" ? "" : `since ${clock(now.since)}: `;
-  return { is: STANDING[now.is][0], tone: STANDING[now.is][1], text: `${since}${now.text}.${summary}` };
+  return { is: STANDING[now.is][0], tone: STANDING[now.is][1], text: `${since}${sentence(now.text)}${summary}` };
 }
 // While the SLO is violated, say that replicas are being added, or why they are not.
 const SCALE_UP = { adding: ["Adding replicas:", "soft"], waiting: ["Waiting for replicas:", "wait"], held: ["Trimtab adds no replicas:", "wait"] };
@@ -45,10 +43,38 @@ const tone = (word) => (["ejected", "down", "instance", "slow", "overloaded", "n
 const hasFault = (row, rows, service) => ["ejected", "down", "slow"].includes(instanceProblem(row, rows, service));
 const noteList = (notes) => (notes.length ? h("ul", { class: "notes" }, notes.map((note) => h("li", { class: note.tone }, h("b", {}, note.is), ` ${note.text}`))) : null);
 
+// An evaluation is evidence of the present only for a short while, whatever the policy's interval.
+const CURRENT_SECONDS = 90;
+const isCurrent = (at, now, interval = Infinity) => now - at <= Math.min(CURRENT_SECONDS, 3 * interval);
+function ageNote({ at, interval }, now) {
+  if (!at || isCurrent(at, now, interval)) return null;
+  const isOverdue = now - at > 2 * interval;
+  return { kind: "age", is: `Last evaluated ${ago(at, now)}:`, tone: isOverdue ? "wait" : "soft", text: `the figures and notes are from then. The interval is ${duration(interval)}.` };
+}
+
+function dependencyNote({ system, is_down: isDown, since, seen_at: seenAt, error, next_step: nextStep }, now) {
+  const tone = isDown ? "bad" : "wait";
+  if (isCurrent(seenAt, now)) return { is: isDown ? `${system} is unavailable` : `Problem with ${system}`, tone, text: `since ${clock(since)}: ${sentence(error)} ${nextStep}` };
+  return { is: isDown ? `${system} was unavailable` : `Problem with ${system}`, tone, text: `at the last check, ${ago(seenAt, now)}: ${sentence(error)} ${nextStep}` };
+}
+
+// A dependency's note has its error and the consequences. Other texts only refer to it, and notes that add nothing go.
+function shortenErrors(text, dependencies) {
+  for (const { system, error, is_down: isDown } of dependencies) {
+    const quoted = RegExp.escape(error.replace(/\.$/, "")); // a failed write's error opens its note, without the system's name
+    text = text.replace(new RegExp(`(${RegExp.escape(system)}: |(?<=^([a-z]+: )?))${quoted}`, "g"), isDown ? `${system} failed` : `a problem with ${system}`);
+  }
+  return text;
+}
+function withoutRepeats(notes, dependencies) {
+  const outages = dependencies.filter((dependency) => dependency.is_down);
+  const isRepeat = (note) => ["held", "no data", "warning"].includes(note.kind) && shortenErrors(note.text, outages) !== note.text;
+  return notes.filter((note) => !isRepeat(note)).map((note) => ({ ...note, text: shortenErrors(note.text, dependencies) }));
+}
+
 // List the problems that are not one service's own: failing dependencies, rejected policy files and a late controller.
-function controllerNotes({ dependencies, rejected, tick_overrun: overrun }) {
-  const failures = dependencies.map(({ system, is_down: isDown, since, error, next_step: nextStep }) => ({
-    is: isDown ? `${system} is unavailable` : `Problem with ${system}`, tone: isDown ? "bad" : "wait", text: `since ${clock(since)}: ${sentence(error)} ${nextStep}` }));
+function controllerNotes({ dependencies, rejected, tick_overrun: overrun, now }) {
+  const failures = dependencies.map((dependency) => dependencyNote(dependency, now));
   const rejections = rejected.map(({ error, has_last_good: hasLastGood }) => ({
     is: "Policy rejected:", tone: "bad", text: `${sentence(error)} ${hasLastGood ? "The last good version is in force." : "This policy is not in force."}` }));
   return [...failures, ...rejections, ...(overrun ? [{ is: "Too many policies:", tone: "wait", text: overrun }] : [])];

@@ -1,12 +1,13 @@
 // The list of services, the worst first.
 
 // Choose a card's notes: the status, the gravest fault, and whether replicas are being added. The service's page has the rest.
-function cardNotes(service, rejected) {
-  const all = notesOf(service);
+function cardNotes(service, { rejected, dependencies, now }) {
+  const own = service.own_dependencies.map((dependency) => dependencyNote(dependency, now));
+  const all = withoutRepeats(notesOf(service), [...service.own_dependencies, ...dependencies]);
   const cause = all.find((note) => note.tone === "bad" && note.kind && note.kind !== "overloaded"); // an overload repeats the status
   const isRejected = rejected.some(({ policies }) => policies.includes(service.policy));
   const rejection = isRejected ? { is: "Policy rejected:", tone: "bad", text: "the last good version is in force." } : null;
-  return [...new Set([all[0], cause, all.find((note) => note.kind === "scale-up"), rejection])].filter(Boolean);
+  return [...new Set([...own, all[0], cause, all.find((note) => note.kind === "scale-up"), rejection, ageNote(service, now)])].filter(Boolean);
 }
 // Few levels, so that a card moves only when its service gets clearly better or worse.
 function severity(service, notes) {
@@ -24,7 +25,7 @@ function serviceCard(service, notes, now) {
     routingFigure(service.instances || [], service),
     loadFigures(service),
     notes.length ? notes.map((note) => h("span", { class: `note ${note.tone}` }, h("b", {}, note.is), ` ${note.text}`))
-      : move ? h("span", { class: "note soft" }, `${ago(move.at, now)}: ${change(move)}: ${move.why}`) : null);
+      : move ? h("span", { class: "note soft" }, `${ago(move.at, now)}: ${describeMove(move)}: ${move.why}`) : null);
 }
 
 function fleetSummary(cards) {
@@ -36,7 +37,7 @@ function fleetSummary(cards) {
 
 function overview(data) {
   document.title = "Trimtab";
-  const cards = data.services.map((service) => ({ service, notes: cardNotes(service, data.rejected) }));
+  const cards = data.services.map((service) => ({ service, notes: cardNotes(service, data) }));
   cards.sort((a, b) => severity(b.service, b.notes) - severity(a.service, a.notes) || byName(a.service.policy, b.service.policy));
   const hasPolicies = cards.length || Object.keys(data.elsewhere).length;
   const { matches, field } = filterServices(cards, ({ service }) => service.policy, draw);

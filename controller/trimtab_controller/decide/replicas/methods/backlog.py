@@ -66,7 +66,7 @@ class ByBacklog:
             min_replicas_for_load=lasting_replicas,
             hold=HoldRequest(lasting_replicas, RecentPeak(ceil(needs[0][1]), STABILIZATION_SECONDS), replicas),
             calculation=sizing.calculation,
-            capacity=ReplicaCapacity(speed, is_measured=True) if speed else None,
+            capacity=ReplicaCapacity(speed, is_measured=True, unit="tasks/s") if speed else None,
             load_replicas=replicas,
             peak_replicas=lasting_replicas,
             held=sizing.held,
