@@ -17,7 +17,7 @@ from trimtab_controller.report.metrics import Metrics
 
 DOCS_IMAGE = Path(__file__).parents[1] / "docs/page.png"
 DOCS_PAGE = "models/chat"
-DOCS_HEIGHT = 822
+DOCS_HEIGHT = 904
 """The headline, the figures and two rows of charts."""
 
 
