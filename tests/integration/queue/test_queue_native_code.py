@@ -35,15 +35,21 @@ def worker(policy, client, form="threads", timeout_seconds=0):
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def command_line(pid):
-    """Return a process's command line, which is empty once it has ended."""
+def read_proc(pid, name):
+    """Return a file of a process in /proc, which is empty once the process has ended."""
     with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/cmdline").read_text()
+        return Path(f"/proc/{pid}/{name}").read_text()
     return ""
 
 
+def command_line(pid):
+    return read_proc(pid, "cmdline")
+
+
 def helpers_of(pid):
-    children = " ".join(path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/children")).split()
+    """Find the helpers by their parent, because its threads' lists of children change when a thread ends."""
+    processes = (path.name for path in Path("/proc").glob("[0-9]*"))
+    children = (process for process in processes if f"\nPPid:\t{pid}\n" in read_proc(process, "status"))
     return [child for child in children if "lease_helper" in command_line(child)]
 
 
