@@ -31,6 +31,8 @@ MAX_TICKS = 240
 """An hour, after which a test stops waiting for the controller."""
 NAMESPACE = "tasks"
 NAME = "workers"
+RQ_STOPPED_TEXT = "unsubscribing from channel"
+"""RQ logs this once it has deregistered. A race with its listener thread can then delay its exit by a minute."""
 
 
 @dataclass(frozen=True)
@@ -196,14 +198,14 @@ class TaskFleet:
         """Send SIGTERM, and let the pod's tasks end within its grace period."""
         process.signal(signal.SIGTERM)
 
-        def has_exited():
+        def has_stopped():
             for number, pod in self.tasks.running().items():
                 if pod == name:
                     self.interrupted.add(number)
                     self.tasks.finish(number)
-            return not process.running()
+            return not process.running() or any(RQ_STOPPED_TEXT in line for line in process.last_lines())
 
-        eventually(has_exited, describe=process.last_lines)
+        eventually(has_stopped, describe=process.last_lines)
         process.kill()  # a container's other processes end with its first
         self._store.delete("pods", NAMESPACE, name, grace_seconds=0)
 
