@@ -80,11 +80,12 @@ test-cluster: PARALLEL ?= -n 2 --dist loadgroup
 test-cluster: test-tools cluster  ## a real Kubernetes control plane
 	@$(PYTEST) --tier cluster $(PARALLEL)
 
+test-servers: PARALLEL ?= -n 2 --dist loadfile
 test-servers: env  ## real Ollama, llama.cpp, FastAPI, Gradio, BentoML, Cog, MLServer, Celery, RQ, Dramatiq and Valkey
 	@hack/tools.sh integration
 	@hack/servers.sh
 	@hack/python-servers.sh $(BIN)/python kserve tasks web
-	@$(PYTEST) --tier servers tests/servers tests/integration/observe/test_backlog_servers.py
+	@$(PYTEST) --tier servers $(PARALLEL) tests/servers tests/integration/observe/test_backlog_servers.py
 
 test-realtime: test-tools cluster  ## kills, hangs, failovers, the tutorial and packaging: serially, on an otherwise idle machine
 	@hack/tools.sh integration
@@ -98,7 +99,7 @@ test-release: test-tools cluster  ## too heavy for each change: real vLLM, NIXL,
 	@$(PYTEST) --tier release
 
 test-all:  ## all tiers but test-release, also after one fails, with a summary; FIRST="check docs" runs those before
-	@hack/run-targets.sh $(FIRST) test test-slow-foreground test-integration test-cluster --background=test-slow-background test-servers test-realtime
+	@hack/run-targets.sh $(FIRST) test test-slow-foreground test-integration --background=test-slow-background test-cluster test-servers test-realtime
 
 MUTATION_VENV := build/mutation-tool
 
