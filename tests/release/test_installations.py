@@ -28,11 +28,16 @@ def run(*command, cwd=None, timeout=PATIENCE_SECONDS):
     return done.stdout
 
 
-def wheel_with_lowest_dependencies(folder):
+def wheel_with_newest_dependencies(folder):
     run(sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={folder}", cwd=ROOT)
     (wheel,) = folder.glob("*.whl")
+    return [f"{wheel}[serve]"]
+
+
+def wheel_with_lowest_dependencies(folder):
     # uv lowers only the requirements that it is given, so the wheel's dependencies are given too.
-    return [f"{wheel}[serve]", f"--requirements={ROOT}/pyproject.toml", "--extra=serve", "--resolution=lowest-direct"]
+    lowest = [f"--requirements={ROOT}/pyproject.toml", "--extra=serve", "--resolution=lowest-direct"]
+    return [*wheel_with_newest_dependencies(folder), *lowest]
 
 
 def git_url_with_newest_dependencies(_folder):
@@ -41,8 +46,11 @@ def git_url_with_newest_dependencies(_folder):
 
 @pytest.fixture(
     scope="module",
-    params=[("3.14", wheel_with_lowest_dependencies), ("3.15", git_url_with_newest_dependencies)],
-    ids=["3.14, wheel, lowest", "3.15, git, newest"],
+    params=[
+        pytest.param(("3.14", wheel_with_lowest_dependencies), id="3.14, wheel, lowest"),
+        pytest.param(("3.15", wheel_with_newest_dependencies), id="3.15, wheel, newest"),
+        pytest.param(("3.15", git_url_with_newest_dependencies), id="3.15, git, newest"),
+    ],
 )
 def trimtab(request, tmp_path_factory):
     """The installed command. The Git URL installs the last commit, without uncommitted changes."""
