@@ -21,7 +21,8 @@ processes = Processes(folder / "logs", remove=[folder / "run"])
 # The child makes a child of its own: the whole group has to go.
 child = processes.start("sleeper", ["/bin/sh", "-c", "sleep 1000 & echo $!; wait"])
 print(child, processes._guard.pid, flush=True)
-time.sleep(1000)
+while True:
+    time.sleep(0.1)  # Python handles a signal that arrives just before a sleep only when that sleep ends
 """
 
 
