@@ -40,6 +40,6 @@ def test_skips_are_listed_on_the_last_line(run):
 
 def test_skips_are_failures_when_none_are_allowed(run):
     result = run("1")
-    assert result.parseoutcomes() == {"errors": 2, "xfailed": 1}
+    result.assert_outcomes(errors=2, xfailed=1)
     result.stdout.fnmatch_lines(["*skipped although NO_SKIPS=1: no kube-apiserver found*"])
     assert not any(line.startswith("SKIPPED") for line in result.outlines)
