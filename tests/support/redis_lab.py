@@ -101,7 +101,7 @@ class Proxy:
         self.dropped = 0
         self.lock = threading.Lock()
         self.open: set[socket.socket] = set()
-        self.closing = False
+        self.acceptor = threading.Thread(target=self._accept, daemon=True)
         self.threads: list[threading.Thread] = []
 
     @property
@@ -150,12 +150,13 @@ class Proxy:
                 end.shutdown(socket.SHUT_RDWR)
 
     def __enter__(self):
-        self._spawn(self._accept)
+        self.acceptor.start()
         return self
 
     def __exit__(self, *_):
         with contextlib.suppress(OSError):
             self.listener.shutdown(socket.SHUT_RDWR)
+        self.acceptor.join(PATIENCE_SECONDS)  # it may still be adding a connection to `open`
         self.listener.close()
         for end in self.open:
             with contextlib.suppress(OSError):
