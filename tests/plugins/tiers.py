@@ -23,6 +23,7 @@ IDLE_PRIORITY_TIMEOUT_SECONDS = 1800
 """Replaces a test's timeout at idle priority, where it stands still for as long as other processes use every core."""
 
 VIRTUAL_TIME_FOLDERS = frozenset({"unit", "surface", "virtual_time"})
+VIRTUAL_TIME_TIERS = frozenset({"fast", "slow"})
 SLOW_FOLDERS = ("tests/unit/bench", "tests/unit/lab")
 """The tests of the tools around the product. Subfolders are included."""
 CONTROL_PLANE_FIXTURES = frozenset({"cluster", "scaling_cluster"})
@@ -51,15 +52,15 @@ def tier_of(item):
     folder = _folder_of(item.path, item.config.rootpath)
     if folder == "release" or item.get_closest_marker("release"):
         return "release"
+    if folder in VIRTUAL_TIME_FOLDERS:
+        return "slow" if _is_slow(item) else "fast"
     if item.get_closest_marker("realtime"):
         return "realtime"
     if item.get_closest_marker("cluster") or CONTROL_PLANE_FIXTURES & set(getattr(item, "fixturenames", ())):
         return "cluster"
     if folder == "servers" or item.get_closest_marker("servers"):
         return "servers"
-    if folder not in VIRTUAL_TIME_FOLDERS:
-        return "integration"
-    return "slow" if _is_slow(item) else "fast"
+    return "integration"
 
 
 def _is_slow(item):
@@ -99,14 +100,15 @@ def _folder_of(path, root):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Save the fast and slow tiers the seconds that importing all other tests takes."""
-    if config.getoption("tier") == ["fast"] and _is_slow_folder(collection_path, config.rootpath):
+    """Save a tier the seconds that importing the tests of the other tiers takes."""
+    tiers = set(config.getoption("tier") or ())
+    if tiers == {"fast"} and _is_slow_folder(collection_path, config.rootpath):
         return True
-    if config.getoption("tier") in (["fast"], ["slow"]) and collection_path.is_dir():
-        folder = _folder_of(collection_path, config.rootpath)
-        if folder is not None and folder not in VIRTUAL_TIME_FOLDERS:
-            return True
-    return None
+    folder = _folder_of(collection_path, config.rootpath)
+    if not tiers or "release" in tiers or folder is None or not collection_path.is_dir():
+        return None
+    tiers_of_folder = tiers & VIRTUAL_TIME_TIERS if folder in VIRTUAL_TIME_FOLDERS else tiers - VIRTUAL_TIME_TIERS
+    return None if tiers_of_folder else True
 
 
 def pytest_itemcollected(item):

@@ -42,6 +42,18 @@ def test_a_tier_runs_its_own_cases_and_lists_their_file(run_tier, tier, names):
     assert "s in fixtures)  tests/unit/test_tiered_example.py" in output
 
 
+@pytest.mark.parametrize(
+    ("tiers", "folders"),
+    [(["fast"], ["unit"]), (["integration"], ["faults"]), (["fast", "integration"], ["faults", "unit"])],
+)
+def test_a_tier_imports_only_its_own_folders(pytester, tiers, folders):
+    for folder in ("unit", "faults"):
+        pytester.makepyfile(**{f"tests/{folder}/test_in_{folder}": f"print('<{folder}>')"})
+    flags = [f"--tier={tier}" for tier in tiers]
+    result = pytester.runpytest_inprocess("-p", "plugins.tiers", "-s", "--timeout=0", *flags)
+    assert sorted(re.findall(r"<(\w+)>", result.stdout.str())) == folders
+
+
 def test_an_unknown_fast_case_is_an_error(run_tier):
     assert "test_table has no case ['tiny']" in run_tier("fast", case="tiny")
 
