@@ -22,7 +22,7 @@ from lab.simulations.scaling.controls import INITIAL_UTILISATION, measure_capaci
 from lab.simulations.scaling.profiles import PROFILES, WORK_UNITS, gpu_web_server, job_server
 from lab.simulations.scaling.scene import HOUR, Load, Mix, Scene, tick_times
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 SEEDS = range(1000, 1013)
@@ -101,7 +101,6 @@ def measure_misses(run, clusters):
     return of_priority, of_all
 
 
-@pytest.mark.timeout(600)
 def test_a_pool_protects_the_highest_priority_and_does_no_worse_overall():
     clusters = [draw_cluster(seed) for seed in SEEDS]
     pool_priority, pool_all = measure_misses(run_pool, clusters)

@@ -139,7 +139,7 @@ def recovered_estimates(incident, seed, stream):
     return read_estimates(recover(incident, seed, stream=stream))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("seed", "stream"), [(1, True), (2, False)], ids=["streamed", "whole"])
 @pytest.mark.parametrize("name", ["backlog rate", "decode speed", "best ITL", "slots", "service time", "prefill time"])
 def test_two_minutes_after_any_incident_an_estimate_is_within_a_factor_of_two(name, seed, stream):

@@ -49,8 +49,7 @@ def test_a_backlog_fills_each_kind_of_server_within_a_minute(kind, seed):
     assert backlog_share(kind, seed) >= 0.85
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.release
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_backlog_reaches_the_direct_throughput_on_random_servers(kind):
     shares = [backlog_share(kind, seed) for seed in range(2000, 2020)]
