@@ -41,6 +41,7 @@ def test_a_key_keeps_its_endpoint_when_weights_change():
     assert homes(core(EQUAL)) == homes(core({"a": 0.3, "b": 0.1, "c": 0.1, "d": 0.2, "e": 0.15, "f": 0.15}))
 
 
+@pytest.mark.slow
 @given(st.sets(st.text(min_size=1, max_size=9), min_size=2, max_size=12), st.data())
 def test_when_an_endpoint_leaves_only_its_keys_move(names, data):
     gone = data.draw(st.sampled_from(sorted(names)))

@@ -161,6 +161,7 @@ def test_a_prompt_is_ignored_unless_the_ranking_asks_for_it(clock, options):
     assert not fleet.selector.prefixes.unsent
 
 
+@pytest.mark.slow(except_for=["one prompt"])
 @pytest.mark.parametrize(
     "prompt",
     [

@@ -151,6 +151,7 @@ def assert_consistent(prompt):
         assert " " not in "".join(prompt.hashes) + prompt.previous_response
 
 
+@pytest.mark.slow
 @given(st.dictionaries(FIELDS, VALUES, max_size=5))
 @example({"prompt": [1, "a", -1, 2**70]})
 @example({"messages": [{"type": ["image_url"]}, {"type": "base64", "text": {"text": 1}}]})

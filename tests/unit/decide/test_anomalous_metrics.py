@@ -64,6 +64,7 @@ def test_identical_inputs_give_byte_identical_output(story):
     assert told() == told()
 
 
+@pytest.mark.slow
 @given(odd, st.floats(0.0, 25.0))
 def test_one_anomalous_scrape_of_rate_and_cpu_hardly_raises_a_weight(value, age):
     usual = dict.fromkeys((Signal.RATE, Signal.LATENCY), (0.5, 1.0)) | {Signal.CPU: (0.5, 1.0)}

@@ -285,6 +285,7 @@ def fleet(rows, **fields):
     return [instance(n, rate=10 * r, cpu=c, errors=e, **fields) for n, (r, c, e) in zip(NAMES, rows, strict=False)]
 
 
+@pytest.mark.slow
 @many
 @given(fleets)
 def test_renaming_permutes_the_weights(rows):
@@ -293,6 +294,7 @@ def test_renaming_permutes_the_weights(rows):
     assert [forth[n] for n in NAMES[: len(rows)]] == pytest.approx([back[n] for n in NAMES[: len(rows)]][::-1])
 
 
+@pytest.mark.slow
 @many
 @given(fleets, st.floats(1e4, 1e7))
 def test_weights_do_not_depend_on_the_scale_of_rates_with_enough_samples(rows, scale):
@@ -301,6 +303,7 @@ def test_weights_do_not_depend_on_the_scale_of_rates_with_enough_samples(rows, s
     assert weights(decide(ROUTED, snapshot(fleet(more)), PolicyState())[0]) == pytest.approx(one, abs=0.01)
 
 
+@pytest.mark.slow
 @many
 @given(fleets, st.integers(1, 1000))
 def test_weights_do_not_depend_on_an_slo_that_is_met(rows, seconds):
@@ -312,6 +315,7 @@ def test_weights_do_not_depend_on_an_slo_that_is_met(rows, seconds):
     assert one == other
 
 
+@pytest.mark.slow
 @many
 @given(fleets, st.floats(0.0, 1.0), st.booleans())
 def test_more_errors_never_raise_a_weight(rows, worse, lasting):
@@ -349,6 +353,7 @@ def test_no_instance_exceeds_the_maximum_share(rows, wrong, factor):
     assert max(weights(plan).values()) <= 3 / (able + 2) + 1e-9
 
 
+@pytest.mark.slow
 def test_steady_inputs_change_nothing_for_a_hundred_ticks():
     rules = policy(routing={}, concurrency={}, scaling={"scaleTargetRef": {"name": "m"}})
     memory, plans = PolicyState(), []

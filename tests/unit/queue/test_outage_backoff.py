@@ -96,6 +96,7 @@ def test_good_request_gets_past_a_run_of_bad_ones(bad, failure_seconds, arrives_
     assert result.done_at[bad] - arrives_at < wait_seconds
 
 
+@pytest.mark.slow
 @few_examples
 @given(**SHAPES, requests=st.integers(10, 100))
 def test_only_bad_requests_all_die_soon_after_outage_seconds(workers, threads, seed, requests):

@@ -204,6 +204,7 @@ def test_mean_latency_is_not_treated_as_a_tail_quantile():
     assert "more requests may miss the target" in verdict.notes[0]
 
 
+@pytest.mark.slow
 def test_gaps_are_reported_and_long_ones_add_no_cost():
     verdict = run_backtest(policy(), past(days=0.5, gap=range(300, 600)))
     assert verdict.covered == pytest.approx(420 / 720)

@@ -57,6 +57,7 @@ def test_only_jobs_that_can_run_keep_the_service_awake(world, controller, job):
     assert (replicas(world) == 0) is (job in {"delayed", "paused", "marker"})
 
 
+@pytest.mark.slow
 def test_a_job_wakes_the_service_between_two_ticks(world, controller):
     controller()
     world.run_ticks(4)

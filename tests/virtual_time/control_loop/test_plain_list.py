@@ -20,6 +20,7 @@ def run_with_heartbeats(world, ticks, running):
         world.run_ticks(1)
 
 
+@pytest.mark.slow(except_for=["with a priority"])
 @pytest.mark.parametrize("key", ["celery", URGENT], ids=["ordinary", "with a priority"])
 def test_an_item_wakes_the_service_between_two_ticks_and_stays_in_its_list(world, start, key):
     start()

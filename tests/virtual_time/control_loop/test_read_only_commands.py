@@ -46,6 +46,7 @@ def test_plan_prints_the_change_with_its_reason_as_text_and_as_json(world, capsy
     assert change["reason"] == "below the policy's floor 11"
 
 
+@pytest.mark.slow
 def test_dry_run_logs_its_decision_as_not_applied(world, controller):
     controller.clear_log()
     with build(world.settings(), dry_run=True, clock=world.clock) as app:
@@ -54,6 +55,7 @@ def test_dry_run_logs_its_decision_as_not_applied(world, controller):
     assert decision["applied"] is False
 
 
+@pytest.mark.slow
 def test_status_prints_what_is_in_force_as_text_and_as_json(world, capsys):
     assert status(world.settings(), as_json=False, watch_seconds=None, clock=world.clock) == 0
     printed = capsys.readouterr()

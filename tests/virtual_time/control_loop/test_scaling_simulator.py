@@ -112,6 +112,7 @@ def test_a_terminating_pod_counts_until_it_exits(fields, work_seconds, pod_secon
     assert loop.run(stop_one_pod(), 0) == pytest.approx(pod_seconds)
 
 
+@pytest.mark.slow
 def test_a_polling_core_and_full_memory_add_no_replicas():
     assert play(IDLE).mean_replicas == pytest.approx(1)
 

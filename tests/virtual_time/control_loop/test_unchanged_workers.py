@@ -31,6 +31,7 @@ def add_tasks(world, ticks):
         world.run_ticks(1)
 
 
+@pytest.mark.slow(except_for=["with routing"])
 @pytest.mark.parametrize("routing", [None, {}], ids=["bare", "with routing"])
 def test_a_list_without_metrics_scales_without_prometheus(world, start, routing):
     world.write_policy("chat", LIST | {"scaling": SCALING, "routing": routing})

@@ -72,6 +72,7 @@ def test_a_server_that_always_reorders_or_mixes_outputs_gives_no_wrong_answer(li
     assert (outcome.lost, outcome.violations) == (0, {})
 
 
+@pytest.mark.slow(except_for=["restart_at"])
 @pytest.mark.parametrize("event", ["restart_at", "drain_at"])
 def test_the_leader_of_a_failed_call_waits_for_another_slot_if_its_server_is_gone(event):
     workload = {"requests": 60, "burst_size": 1, "load": 3.0, "work_seconds": 4.0}

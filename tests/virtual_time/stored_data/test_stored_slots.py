@@ -68,7 +68,7 @@ def test_the_servers_and_the_learned_time_of_a_request_are_kept(commit):
     assert [path for path in stored_data.changed_paths(text) if path.startswith(kept)] == []
 
 
-@pytest.mark.slow(except_for=["50e483d6", "8cce4c37"])
+@pytest.mark.slow(except_for=["8cce4c37"])
 def test_the_replicas_continue_from_the_stored_ones_without_a_spike_or_late_requests(commit):
     scene = build_scene(lambda _: 0.2, 10.0, 30.0, startup_seconds=180.0, hours=2.25)
     controller = UpgradedController(scene, commit)

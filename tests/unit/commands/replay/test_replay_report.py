@@ -75,6 +75,7 @@ def test_identical_replicas_give_identical_results_in_every_column(count, data):
     assert all(run == runs[0] for run in runs)
 
 
+@pytest.mark.slow
 @settings(max_examples=12)
 @given(st.lists(st.integers(1, 9), min_size=12, max_size=12), st.data())
 def test_a_scaler_that_repeats_the_actual_replicas_has_the_measured_outcome(counts, data):

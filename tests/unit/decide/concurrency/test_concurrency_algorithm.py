@@ -103,6 +103,7 @@ def test_an_increase_that_misses_the_slo_is_undone():
     assert 34 <= mode(limits) <= 40 < max(limits) <= 46
 
 
+@pytest.mark.slow(except_for=["each tick"])
 @pytest.mark.parametrize(("adaptive", "seconds"), [(False, 240), (True, 15)], ids=["each tick", "each second"])
 def test_the_limit_follows_a_loss_of_capacity_and_its_return(adaptive, seconds):
     service = LimitedService(Servers(slots=20), slo="800ms", perInstance=20, adaptive=adaptive)
@@ -135,6 +136,7 @@ def test_errors_that_a_lower_limit_removes_lower_it(status, settings):
     )
 
 
+@pytest.mark.slow(except_for=["429, which only the workers see-each second", "503-each tick"])
 @both_loops
 @pytest.mark.parametrize("status", [503, 429], ids=["503", "429, which only the workers see"])
 def test_an_increase_into_refusals_ends_within_one_run_and_the_next_is_smaller(loop, seconds, status):

@@ -101,6 +101,7 @@ class Cluster:
             self.hpa["status"] = {"desiredReplicas": self.replicas, "conditions": [active]}
 
 
+@pytest.mark.slow(except_for=["README"])
 @pytest.mark.parametrize("name", POLICIES)
 def test_the_hpa_of_an_example_policy_grows_under_load_and_returns_to_its_minimum(name):
     document = POLICIES[name]

@@ -158,6 +158,7 @@ def key_files(draw: st.DrawFn) -> bytes:
     return text.encode(draw(st.sampled_from(ENCODINGS)))
 
 
+@pytest.mark.slow
 @given(whole=key_files(), before=st.just(b"") | key_files())
 @example(whole=f"red {SECRET} models=llama-70b\n".encode(), before=b"")
 @example(whole=f"red {SECRET}\nversion: 2\n".encode(), before=b"")

@@ -47,6 +47,7 @@ pieces = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(sent=st.lists(pieces, max_size=25), cuts=st.lists(st.integers(0, 100_000), max_size=8))
 def test_arbitrary_frames_leak_no_streams_or_memory(sent, cuts):
     failed = []

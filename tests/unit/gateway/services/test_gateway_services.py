@@ -69,6 +69,7 @@ def test_a_scan_finds_the_model_however_the_body_is_split(text, chunk_bytes, is_
     assert scanner.candidates == ["org/m"]
 
 
+@pytest.mark.slow
 @given(st.binary() | st.dictionaries(st.sampled_from(["model", "stream"]), JSON).map(json.dumps).map(str.encode))
 def test_any_body_gives_a_text_as_the_model(body):
     request = Request({}, has_body=True)

@@ -266,6 +266,7 @@ REQUESTS = st.tuples(
 """All is drawn in advance. Hypothesis may abort an example at any draw, which would leave its handlers open."""
 
 
+@pytest.mark.slow
 @given(st.lists(REQUESTS, min_size=1, max_size=6))
 def test_requests_that_end_at_any_stage_in_any_way_leave_no_buffer_permit_waiter_or_count(requests):
     async def scenario(gateway):

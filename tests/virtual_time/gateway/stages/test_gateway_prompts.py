@@ -233,6 +233,7 @@ STEPS = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(st.sampled_from([BUNDLED, STREAMING, None]), st.lists(STEPS, max_size=6))
 def test_no_order_of_messages_leaks_a_count_or_memory(modes, steps):
     async def scenario(proxy, advance):

@@ -92,6 +92,7 @@ def test_a_short_queue_slows_the_probing_of_the_capacity():
     )
 
 
+@pytest.mark.slow
 def test_a_steady_load_is_served_in_time():
     _, depths = run(one_slot(), replicas=7, rps=10.0, ticks=240)
     assert sum(depth > 30 for depth in depths) < 0.1 * len(depths)

@@ -153,6 +153,7 @@ def test_idle_service_needs_no_replicas_even_with_unknown_capacity():
     assert run([(idle, {})] * 2, answers=None)[0][-1].floor.replicas == 0
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0.0, 1e15), min_size=1, max_size=60))
 def test_stabilized_demand_lies_between_current_need_and_recent_peak(rates):
     highest = []

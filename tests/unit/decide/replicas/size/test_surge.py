@@ -130,6 +130,7 @@ def test_the_plan_explains_a_surge_with_the_slope_and_the_division():
     assert Code.Surge in {change.reason.code for plan in fleet.plans for change in plan.changes}
 
 
+@pytest.mark.slow(except_for=["50.0"])
 @pytest.mark.parametrize("rps", [30.0, 50.0, 80.0])
 def test_neither_the_old_latency_nor_the_drain_nor_the_climb_adds_replicas(rps):
     fleet = Fleet().run(minutes=30, rps=rps)
