@@ -76,7 +76,7 @@ test-integration: test-tools  ## real Redis, Prometheus, Envoy and Chromium
 
 # Each worker starts a control plane. Collecting garbage less often saves those a tenth of their CPU.
 test-cluster test-realtime: export GOGC = 400
-test-cluster: PARALLEL ?= -n 3 --dist loadgroup
+test-cluster: PARALLEL ?= -n 2 --dist loadgroup
 test-cluster: test-tools cluster  ## a real Kubernetes control plane
 	@$(PYTEST) --tier cluster $(PARALLEL)
 
@@ -99,7 +99,7 @@ test-release: test-tools cluster  ## too heavy for each change: real vLLM, NIXL,
 	@$(PYTEST) --tier release
 
 test-all:  ## all tiers but test-release, also after one fails, with a summary; FIRST="check docs" runs those before
-	@hack/run-targets.sh $(FIRST) test test-slow-foreground --background=test-slow-background test-integration test-cluster test-servers test-realtime
+	@hack/run-targets.sh $(FIRST) test test-slow-foreground test-integration --background=test-slow-background test-cluster test-servers test-realtime
 
 MUTATION_VENV := build/mutation-tool
 
