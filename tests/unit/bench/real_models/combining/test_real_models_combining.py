@@ -59,8 +59,8 @@ def test_an_answer_must_hold_exactly_its_own_output(predictions, distance):
 @pytest.mark.parametrize(
     ("workload", "changes", "exit_code"),
     [
-        pytest.param(QUERIES, {"throughput_rps": 180.0}, 0, id="enough gain"),
-        pytest.param(QUERIES, {"throughput_rps": 179.0}, 1, id="gain only over the worse rivals"),
+        pytest.param(QUERIES, {"throughput_rps": 140.0}, 0, id="enough gain"),
+        pytest.param(QUERIES, {"throughput_rps": 139.0}, 1, id="gain only over the worse rivals"),
         pytest.param(ROWS, {"throughput_rps": 599.0}, 1, id="too little gain for rows"),
         pytest.param(MIXED, {"throughput_rps": 50.0}, 0, id="no harm"),
         pytest.param(MIXED, {"throughput_rps": 49.0}, 1, id="a steady loss"),
