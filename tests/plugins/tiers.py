@@ -107,8 +107,11 @@ def pytest_ignore_collect(collection_path, config):
     folder = _folder_of(collection_path, config.rootpath)
     if not tiers or "release" in tiers or folder is None or not collection_path.is_dir():
         return None
-    tiers_of_folder = tiers & VIRTUAL_TIME_TIERS if folder in VIRTUAL_TIME_FOLDERS else tiers - VIRTUAL_TIME_TIERS
-    return None if tiers_of_folder else True
+    if folder in VIRTUAL_TIME_FOLDERS:
+        is_needed = not tiers.isdisjoint(VIRTUAL_TIME_TIERS)
+    else:
+        is_needed = not tiers.issubset(VIRTUAL_TIME_TIERS)
+    return None if is_needed else True  # False would overrule other plugins
 
 
 def pytest_itemcollected(item):

@@ -15,6 +15,7 @@ SLO_RATE = "slo_rps"
 ROUTER_CPU = "router_cpu_ms"
 CPU_TIMES = ("server_cpu_ms", ROUTER_CPU, "picker_cpu_ms", "envoy_cpu_ms", "client_cpu_ms")
 MIN_GAINS = {(QUERIES, THROUGHPUT): 1.4, (ROWS, THROUGHPUT): 6.0, (GPU_STAND_IN, THROUGHPUT): 4.0}
+"""A lower gain is a regression. Each is below the lowest median that any machine has given."""
 GOAL_GAINS = {(QUERIES, THROUGHPUT): 2.5, (QUERIES, SLO_RATE): 2.5, (ROWS, THROUGHPUT): 15.0}
 """Both are multiples of the best rival's figure."""
 GOAL_SLOTS_TO_HAPROXY = 0.9
