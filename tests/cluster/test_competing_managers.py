@@ -31,6 +31,7 @@ def by_update(world, body):
     world.replace(live, "argocd-controller")
 
 
+@pytest.mark.extended(except_for=["by_replace-kubectl-replace"])
 @pytest.mark.parametrize(
     ("revert", "who"),
     [

@@ -55,6 +55,7 @@ def report_two_replicas(world, body):
     eventually(lambda: world.hpa(name)["status"].get("currentReplicas"))
 
 
+@pytest.mark.extended(except_for=["threshold 1e3"])
 @pytest.mark.parametrize(
     ("body", "release"),
     [

@@ -12,6 +12,7 @@ STRANGERS = (
 )
 
 
+@pytest.mark.extended(except_for=["default"])
 @pytest.mark.parametrize(
     ("who", "flags", "operators"),
     [
