@@ -74,8 +74,8 @@ def test_only_the_flag_leaves_out_extended_cases_and_never_a_fast_or_exempt_one(
         def test_table(size): ...
     """
     pytester.makepyfile(**{"tests/unit/test_extended_example": table})
-    items, _ = pytester.inline_genitems("-p", "plugins.tiers", "--timeout=0", *flags)
-    assert sorted(item.callspec.id for item in items) == cases
+    result = pytester.runpytest_inprocess("-p", "plugins.tiers", "--collect-only", "-q", "--timeout=0", *flags)
+    assert sorted(re.findall(r"::test_table\[(\w+)\]", result.stdout.str())) == cases
 
 
 @pytest.mark.parametrize(("selection", "name"), [("foreground", "test_redis"), ("not foreground", "test_pure")])
