@@ -26,7 +26,7 @@ HEARTBEAT_MEMORY_SECONDS = 30.0
 """An expired heartbeat still shows a client for this long, so that its requests do not fall between two ticks."""
 SILENT = "a gateway has stopped reporting"
 UNREADABLE = "a gateway's report is invalid, or of a later release"
-UNREPORTED = "requests come from the client library, an older gateway, or one that Redis' ACL keeps from reporting"
+UNREPORTED = "requests come from the client library, or from a gateway that Redis' ACL keeps from reporting"
 
 
 def parse_traffic(
