@@ -37,6 +37,8 @@ STORES = [
     ("5e02003a", "shared-redis"),
     ("8cce4c37", "state-dir"),
     ("8cce4c37", "shared-redis"),
+    ("e33abd55", "state-dir"),
+    ("e33abd55", "shared-redis"),
 ]
 STORED_PORTS = {"images": 8001, "speech": 8002, "east": 8003, "west": 8004}
 STORED_RECEIVERS = {
@@ -47,6 +49,7 @@ STORED_RECEIVERS = {
     "666efbb1": b"http://127.0.0.1:28774",
     "5e02003a": b"http://127.0.0.1:28775",
     "8cce4c37": b"http://127.0.0.1:28776",
+    "e33abd55": b"http://127.0.0.1:28777",
 }
 SECRET = b"test data, and not a real secret"
 PADDING = "large enough for a file " * 1700

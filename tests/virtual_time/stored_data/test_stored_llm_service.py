@@ -63,6 +63,7 @@ RELEASES = (
     Release("666efbb1", ranking_seq=2, ports=(12051, 12052)),
     Release("5e02003a", ranking_seq=2, ports=(15748, 15749), max_limit=4),
     Release("8cce4c37", ranking_seq=2, ports=(12366, 12367), max_limit=4),
+    Release("e33abd55", ranking_seq=2, ports=(15877, 15878), max_limit=4),
 )
 
 

@@ -24,6 +24,7 @@ STORED_REPLICAS = {
     "666efbb1": 12,
     "5e02003a": 12,
     "8cce4c37": 12,
+    "e33abd55": 12,
 }
 
 pytestmark = pytest.mark.parametrize("commit", STORED_REPLICAS)
@@ -68,7 +69,7 @@ def test_the_servers_and_the_learned_time_of_a_request_are_kept(commit):
     assert [path for path in stored_data.changed_paths(text) if path.startswith(kept)] == []
 
 
-@pytest.mark.slow(except_for=["8cce4c37"])
+@pytest.mark.slow(except_for=["e33abd55"])
 def test_the_replicas_continue_from_the_stored_ones_without_a_spike_or_late_requests(commit):
     scene = build_scene(lambda _: 0.2, 10.0, 30.0, startup_seconds=180.0, hours=2.25)
     controller = UpgradedController(scene, commit)

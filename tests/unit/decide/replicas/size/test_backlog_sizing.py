@@ -199,6 +199,6 @@ def test_a_restart_of_the_controller_keeps_all_that_was_measured():
 
 
 @pytest.mark.integration
-def test_the_previous_release_opens_the_state_without_the_backlog():
+def test_the_previous_release_keeps_the_state_of_the_backlog():
     state = Service(paced(4.0)).run(minutes=2)._state
-    assert rewritten_by_previous_release("models/m", state).replicas == replace(state.replicas, backlog=None)
+    assert rewritten_by_previous_release("models/m", state).replicas == state.replicas

@@ -268,9 +268,9 @@ def test_a_restart_of_the_controller_keeps_the_surge():
 
 
 @pytest.mark.integration
-def test_a_rollback_during_a_surge_loses_only_its_reading():
+def test_a_rollback_keeps_the_surge():
     fleet = Fleet().run(minutes=1, rps=50.0)
     before = fleet.state.replicas
     fleet.state = rewritten_by_previous_release("models/m", fleet.state)
-    assert fleet.state.replicas == replace(before, surge=None, totals=None)
+    assert fleet.state.replicas == before
     assert min(fleet.run(minutes=3, rps=50.0).sizes[3:]) >= 8
