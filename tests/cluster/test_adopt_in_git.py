@@ -29,7 +29,6 @@ def marks(world):
     return {key: value for key, value in world.hpa()["metadata"]["annotations"].items() if key.startswith("trimtab/")}
 
 
-@pytest.mark.extended(except_for=["helm"])
 @pytest.mark.parametrize("name", TOOLS)
 @pytest.mark.usefixtures("hpa_controller")
 def test_declared_annotations_survive_adoption_deployments_and_release(steered, helm_program, name):

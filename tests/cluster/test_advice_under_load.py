@@ -496,7 +496,6 @@ def scene(row):
     return pytest.param(row, marks=keda + release)
 
 
-@pytest.mark.extended(except_for=["take_over_and_hand_back"])
 @pytest.mark.usefixtures("hpa_controller")
 @pytest.mark.parametrize("row", [scene(row) for row in advice.TABLE])
 def test_following_the_advice_and_deploying_again_stops_no_pod(user, row):
@@ -505,7 +504,6 @@ def test_following_the_advice_and_deploying_again_stops_no_pod(user, row):
     assert user.typed >= set(advice.TABLE[row])
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("hpa_controller")
 def test_a_pin_from_the_commands_of_earlier_releases_is_still_a_persons(world, helm_program):
     managers = {"kubectl": "kubectl-patch", "helm3": "kubectl-edit", "argo": "trimtab-user"}

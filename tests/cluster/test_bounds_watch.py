@@ -71,7 +71,6 @@ def lower_both_bounds(world):
     lower(world, minReplicas=2, maxReplicas=3)
 
 
-@pytest.mark.extended(except_for=["recreate"])
 @pytest.mark.parametrize("deploy", [apply, remove_the_field, recreate, lower_both_bounds])
 def test_lowered_bounds_are_restored_without_a_tick(at_peak, daemon, deploy):
     deploy(at_peak)

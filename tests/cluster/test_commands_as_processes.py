@@ -35,7 +35,6 @@ def flags(cluster, namespace, redis, tmp_path):
         ]
 
 
-@pytest.mark.extended(except_for=["wrong token"])
 @pytest.mark.parametrize(("token", "status"), [("wrong", "401"), (None, "403")], ids=["wrong token", "no RBAC rules"])
 def test_kubernetes_that_denies_access_is_one_log_line_and_exit_code_1(
     cluster, namespace, flags, tmp_path, token, status
@@ -52,7 +51,6 @@ def test_kubernetes_that_denies_access_is_one_log_line_and_exit_code_1(
     assert status in problem["message"]
 
 
-@pytest.mark.extended(except_for=["status"])
 @pytest.mark.parametrize(
     ("command", "prints"),
     [

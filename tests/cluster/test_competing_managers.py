@@ -31,7 +31,6 @@ def by_update(world, body):
     world.replace(live, "argocd-controller")
 
 
-@pytest.mark.extended(except_for=["by_replace-kubectl-replace"])
 @pytest.mark.parametrize(
     ("revert", "who"),
     [

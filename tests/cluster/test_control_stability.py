@@ -53,7 +53,6 @@ def check_phase(history, looks):
     assert all(count <= 1 for count in turned.values()), (turned, numbers(history), [limit for limit, _ in looks])
 
 
-@pytest.mark.extended
 def test_spike_plateau_and_decay_cause_no_oscillation(world):
     policy(world, demand=None)  # demand keeps its replicas for minutes after the spike
     world.deploy()

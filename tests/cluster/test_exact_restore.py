@@ -55,7 +55,6 @@ def report_two_replicas(world, body):
     eventually(lambda: world.hpa(name)["status"].get("currentReplicas"))
 
 
-@pytest.mark.extended(except_for=["threshold 1e3"])
 @pytest.mark.parametrize(
     ("body", "release"),
     [

@@ -26,7 +26,6 @@ def overloaded(daemon):
     return daemon.app.metrics.registry.get_sample_value("trimtab_overloaded", {"policy": daemon.world.key()})
 
 
-@pytest.mark.extended
 def test_a_fleet_without_output_tokens_grows_by_demand(world):
     fleet = start_fleet(world, replicas=4, max_replicas=8, load_rps=12)
     fleet.has_tokens = False

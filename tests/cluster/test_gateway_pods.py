@@ -108,7 +108,6 @@ def site(scaling_cluster, namespace, tmp_path):
         yield made
 
 
-@pytest.mark.extended(except_for=["a namespace"])
 @pytest.mark.parametrize("target", ["--namespace={}", "{}/llm"], ids=["a namespace", "one policy"])
 def test_a_gateway_without_controller_and_redis_follows_the_ready_pods(site, target):
     site.add_pod("first")

@@ -219,7 +219,6 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
     assert objects(api, namespace) == before
 
 
-@pytest.mark.extended
 def test_init_outside_a_clone_writes_a_folder_that_installs_from_anywhere(scaling_cluster, namespace, fleet, tmp_path):
     _, prometheus = fleet.values()
     person = Person(scaling_cluster, tmp_path / "home", {}, TRIMTAB_PROMETHEUS_URL=prometheus.url)

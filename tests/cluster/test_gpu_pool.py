@@ -149,7 +149,6 @@ def pool(world, request):
     made.keda.close()
 
 
-@pytest.mark.extended(except_for=["HPA"])
 @pytest.mark.parametrize(
     "pool",
     [pytest.param(None, id="HPA"), pytest.param("embed", id="ScaledObject", marks=pytest.mark.keda)],

@@ -73,7 +73,6 @@ def service(request: pytest.FixtureRequest, world: World, helm_program: str) -> 
     return Service(site)
 
 
-@pytest.mark.extended(except_for=["ScaledObject-chart with a minimum"])
 @pytest.mark.parametrize("in_chart", [CHART_MINIMUM, None], ids=["chart with a minimum", "chart without one"])
 def test_the_post_renderer_keeps_a_raised_minimum_through_upgrades_and_rollbacks(
     service: Service, in_chart: int | None
@@ -90,7 +89,6 @@ def test_the_post_renderer_keeps_a_raised_minimum_through_upgrades_and_rollbacks
     assert service.minimum() == PEAK
 
 
-@pytest.mark.extended(except_for=["HorizontalPodAutoscaler-raised"])
 @pytest.mark.parametrize("minimum", [PEAK, CHART_MINIMUM], ids=["raised", "equal to the chart's"])
 def test_adding_the_post_renderer_to_a_running_service_keeps_its_minimum(service: Service, minimum: int) -> None:
     service.deploy()

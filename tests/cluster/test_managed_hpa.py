@@ -121,7 +121,6 @@ def instant(seconds):
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + seconds))
 
 
-@pytest.mark.extended(except_for=["in an hour-paused until-moves3"])
 @pytest.mark.parametrize(
     ("word", "message", "moves"),
     [

@@ -68,7 +68,6 @@ def local(at):
     return time.strftime("%H:%M", time.gmtime(at))
 
 
-@pytest.mark.extended
 def test_schedule_raises_the_managed_hpa_in_steps_before_its_window_opens(twin):
     world = twin.world
     now = world.clock.time()

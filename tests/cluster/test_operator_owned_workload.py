@@ -46,7 +46,6 @@ def test_no_hpa_is_created_while_the_owner_applies_the_replicas(world):
         daemon.tick_until(lambda _: world.hpa())
 
 
-@pytest.mark.extended(except_for=["False"])
 @pytest.mark.parametrize("has_owner", [True, False])
 @pytest.mark.usefixtures("hpa_controller")
 def test_repeated_resets_of_the_replicas_are_reported_until_they_stop(world, has_owner):

@@ -197,7 +197,6 @@ REQUIRED_GRANTS = [
 """Without `watch` the daemon falls back to polling or to its ticks."""
 
 
-@pytest.mark.extended(except_for=["trimtab-keda.sh-scaledobjects-list"])
 @pytest.mark.parametrize(("role", "group", "resource", "verb"), REQUIRED_GRANTS, ids=lambda value: value or "core")
 def test_removing_any_verb_causes_a_reported_failure(governed, role, group, resource, verb):
     name = "trimtab-controller" if resource == "leases" else ""

@@ -63,7 +63,6 @@ def by_argo(world):
     return "argocd-controller keeps minReplicas"
 
 
-@pytest.mark.extended(except_for=["by_an_edited_manifest"])
 @pytest.mark.parametrize("changes", [by_patch, by_an_edited_manifest, by_argo])
 def test_a_sufficient_floor_from_another_manager_stays_and_is_reported_everywhere(steered, tmp_path, changes):
     world, journal = steered, tmp_path / "journal"

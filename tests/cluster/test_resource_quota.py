@@ -54,7 +54,6 @@ def account_kubeconfig(world, *, may_list_events):
     return str(world.cluster.kubeconfig_for(world.namespace, "trimtab"))
 
 
-@pytest.mark.extended(except_for=["Events may not be listed"])
 @pytest.mark.parametrize(
     ("refuse_pods", "may_list_events", "cause"),
     [

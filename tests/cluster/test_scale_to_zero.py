@@ -113,7 +113,6 @@ def paused(world):
     world.kubectl("annotate", "hpa", "web", "trimtab/paused=true")
 
 
-@pytest.mark.extended(except_for=["up and down between two ticks"])
 @pytest.mark.parametrize(
     "word",
     [
@@ -176,7 +175,6 @@ def observe(world):
     world.policy(least=None, minReplicas=0, idleAfter="1s", sections={"mode": "observe"})
 
 
-@pytest.mark.extended(except_for=["delete_hpa"])
 @pytest.mark.parametrize("redeploy", [replace_both, recreate_both, delete_hpa])
 @pytest.mark.usefixtures("hpa_controller")
 def test_a_service_that_is_redeployed_while_asleep_wakes_even_after_a_restart(lonely, redeploy):

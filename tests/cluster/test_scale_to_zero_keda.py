@@ -158,7 +158,6 @@ def test_a_request_during_the_cooldown_gets_the_running_server_a_tick_after_the_
     assert running & pod_names(world)
 
 
-@pytest.mark.extended(except_for=["trimtab/paused"])
 @pytest.mark.parametrize("pause", ["trimtab/paused", "autoscaling.keda.sh/paused-scale-in"])
 def test_a_pause_keeps_an_idle_service_running_and_ranked(world, keda, pause):
     keda.poll_until(lambda _: marks(keda.live()))
@@ -171,7 +170,6 @@ def test_a_pause_keeps_an_idle_service_running_and_ranked(world, keda, pause):
     keda.poll_until(lambda replicas: replicas == 0)
 
 
-@pytest.mark.extended(except_for=["trimtab/paused-False"])
 @pytest.mark.parametrize(
     ("pause", "wakes"),
     [

@@ -151,7 +151,6 @@ def by_a_pause_of_keda(world):
     return "paused by autoscaling.keda.sh/paused", "autoscaling.keda.sh/paused-"
 
 
-@pytest.mark.extended(except_for=["by_hand"])
 @pytest.mark.parametrize("speaks", [by_hand, by_a_pause, by_a_pause_of_keda])
 def test_manual_edit_is_respected_and_the_handover_command_is_shown(steered, keda, speaks):
     apply(keda, minReplicaCount=2, maxReplicaCount=8)

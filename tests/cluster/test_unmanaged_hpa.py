@@ -43,7 +43,6 @@ def replicas(history):
     return history.replicas(STEERED)
 
 
-@pytest.mark.extended(except_for=["by_keda"])
 @pytest.mark.parametrize("reserve", [by_keda, by_an_owner, by_a_pause])
 def test_foreign_or_paused_hpa_scales_like_an_unmanaged_one(twin, reserve):
     world = twin.world
@@ -72,7 +71,6 @@ class PutBack:
         return self._daemon.tick()
 
 
-@pytest.mark.extended
 def test_hpa_reverted_each_minute_keeps_at_least_the_plain_hpas_pods(twin):
     world = twin.world
     theirs = hpa(STEERED, least=2, most=10, memory=None)

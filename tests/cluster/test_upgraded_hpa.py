@@ -20,7 +20,6 @@ def kubeconfig(world):
     return str(world.cluster.kubeconfig_for(world.namespace, "trimtab"))
 
 
-@pytest.mark.extended(except_for=["70-80-False"])
 @pytest.mark.parametrize("has_pod_metrics", [True, False])
 @pytest.mark.parametrize(("cpu", "memory"), [(70, 80), (1000, None), (100_000_000, None)])
 def test_an_earlier_hpa_is_corrected_and_pods_without_requests_return_to_the_minimum(

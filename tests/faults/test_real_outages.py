@@ -32,7 +32,6 @@ def world(tmp_path_factory):
         yield World(tmp_path_factory.mktemp("world"), stack)
 
 
-@pytest.mark.extended(except_for=["Prometheus paused", "Redis killed"])
 @pytest.mark.parametrize("outage", OUTAGES)
 def test_controller_keeps_ticking_through_an_outage_and_recovers(world, tmp_path, outage):
     system = outage.split()[0]

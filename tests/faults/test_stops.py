@@ -203,9 +203,6 @@ def checks(request, tmp_path_factory):
         yield futures
 
 
-@pytest.mark.extended(
-    except_for=["serve-Redis-hung", "gateway-Redis-down", "run-Kubernetes-hung", "threaded worker-Redis-down"]
-)
 @pytest.mark.parametrize("row", ROWS, ids="-".join)
 def test_a_stop_ends_without_a_dependency_and_names_the_results_that_were_not_stored(checks, row):
     checks[row].result()

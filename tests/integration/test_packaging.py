@@ -233,7 +233,6 @@ def test_controller_wheel_contains_the_client_library_and_all_data(image):
     assert [name for name in names if name.startswith("controller/")] == ["controller/__main__.py"]
 
 
-@pytest.mark.extended(except_for=["gateway"])
 @pytest.mark.integration
 @pytest.mark.realtime
 @pytest.mark.parametrize("package", ["controller", "gateway"])
@@ -261,7 +260,6 @@ def library(python, cwd):
     return found.partition("site-packages/")[2].strip()
 
 
-@pytest.mark.extended
 @pytest.mark.integration
 @pytest.mark.realtime
 def test_controller_installs_from_git_and_coexists_with_the_client_library(image, repository, tmp_path):

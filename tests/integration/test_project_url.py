@@ -41,7 +41,6 @@ def build(folder, project, url, readme):
     return site, Distribution.at(next(site.glob("*.dist-info"))).metadata
 
 
-@pytest.mark.extended
 def test_the_controllers_readme_and_messages_link_to_the_url(tmp_path):
     site, metadata = build(tmp_path, ".", URL, NOT_RELATIVE + "[`c`](docs/hpa.md#keda) ![d](docs/page.png)")
     links = f"[`c`]({URL}/blob/HEAD/docs/hpa.md#keda) ![d]({URL}/raw/HEAD/docs/page.png)"
@@ -56,7 +55,6 @@ def test_the_clients_links_start_from_its_own_folder(tmp_path):
     assert metadata["Description"].strip() == f"[c]({URL}/blob/HEAD/docs/client.md)"
 
 
-@pytest.mark.extended(except_for=["trimtab"])
 @pytest.mark.parametrize("project", [".", "trimtab"])
 def test_without_a_url_a_package_builds_with_its_readme_and_licence(tmp_path, project):
     site, metadata = build(tmp_path, project, "", "[c](docs/client.md)")

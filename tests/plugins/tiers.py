@@ -30,8 +30,6 @@ CONTROL_PLANE_FIXTURES = frozenset({"cluster", "scaling_cluster"})
 FOREGROUND_FIXTURES = frozenset({"virtual_redis"})
 """The product reaches these over real sockets, whose timeouts of a few seconds are in real time."""
 
-MARKERS_WITH_EXCEPTIONS = ("slow", "extended")
-
 _has_failed = pytest.StashKey[bool]()
 
 
@@ -40,7 +38,6 @@ def pytest_addoption(parser):
         "--tier", action="append", choices=list(TIMEOUT_SECONDS), help="run only this tier; may be given repeatedly"
     )
     parser.addoption("--shard", type=_parse_shard, metavar="K/N", help="run only the Kth of N parts of the test files")
-    parser.addoption("--no-extended", action="store_true", help="leave out the cases that are marked `extended`")
 
 
 def _parse_shard(text):
@@ -68,17 +65,9 @@ def tier_of(item):
 
 def _is_slow(item):
     """Return whether a test is slow by its folder, or by a marker that does not exempt its case."""
-    return _is_slow_folder(item.path.parent, item.config.rootpath) or _has_marker(item, "slow")
-
-
-def _is_extended(item):
-    """Return whether `--no-extended` leaves a case out. The fast tier always runs whole."""
-    return _has_marker(item, "extended") and tier_of(item) != "fast"
-
-
-def _has_marker(item, name):
-    """Return whether a test has a marker that does not exempt its case."""
-    marker = item.get_closest_marker(name)
+    if _is_slow_folder(item.path.parent, item.config.rootpath):
+        return True
+    marker = item.get_closest_marker("slow")
     return marker is not None and _case_of(item) not in marker.kwargs.get("except_for", ())
 
 
@@ -97,7 +86,7 @@ def pytest_pycollect_makeitem(name):
     """Refuse an unknown id in `except_for`, because renaming a case would silently make it run less often."""
     items = yield
     if isinstance(items, list) and items:
-        markers = [marker for marker in items[0].iter_markers() if marker.name in MARKERS_WITH_EXCEPTIONS]
+        markers = items[0].iter_markers("slow")
         exempt_cases = {case for marker in markers for case in marker.kwargs.get("except_for", ())}
         if unknown := exempt_cases.difference(map(_case_of, items)):
             pytest.fail(f"{name} has no case {sorted(unknown)}; correct its marker's except_for", pytrace=False)
@@ -137,8 +126,6 @@ def pytest_collection_modifyitems(config, items):
             _set_timeout(item)
     if wanted := config.getoption("tier"):
         _select(config, items, lambda item: tier_of(item) in wanted)
-    if config.getoption("no_extended"):
-        _select(config, items, lambda item: not _is_extended(item))
     if shard := config.getoption("shard"):
         number, count = shard
         # Whole files, whose tests share fixtures. They are sorted, because each run has another random order.

@@ -7,7 +7,6 @@ from support.replicated import SETUPS, client_urls, key_of
 SERVER = "bentoml"
 
 
-@pytest.mark.extended(except_for=["bentoml_task-defaults"])
 @pytest.mark.parametrize("setup", SETUPS)
 @pytest.mark.parametrize("flow", ["bentoml_predict", "bentoml_task"])
 def test_all_flows_succeed_and_every_replica_works(replicas, flow, setup, tmp_path):

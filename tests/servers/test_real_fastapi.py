@@ -7,7 +7,6 @@ from support.replicated import SETUPS, client_urls, key_of
 SERVER = "fastapi"
 
 
-@pytest.mark.extended(except_for=["fastapi_task-defaults"])
 @pytest.mark.parametrize("setup", SETUPS)
 @pytest.mark.parametrize("flow", ["fastapi_predict", "fastapi_task"])
 def test_all_flows_succeed_and_every_replica_works(replicas, flow, setup, tmp_path):

@@ -14,7 +14,6 @@ from lab.serve import Serve
 SERVER = "gradio"
 
 
-@pytest.mark.extended(except_for=["gradio_session-defaults", "gradio_curl-one-slot-and-key"])
 @pytest.mark.parametrize("setup", SETUPS)
 @pytest.mark.parametrize("flow", ["gradio_session", "gradio_curl"])
 def test_all_flows_succeed_and_every_replica_works(replicas, flow, setup, tmp_path):
@@ -31,7 +30,6 @@ def test_a_named_service_works_although_gradios_links_lack_its_prefix(replicas, 
             check_page(browser, urls[0], "named")
 
 
-@pytest.mark.extended(except_for=["defaults"])
 @pytest.mark.skipif(not shutil.which("chromium"), reason="chromium is not installed: hack/tools.sh integration")
 @pytest.mark.parametrize("setup", [DIRECT, DEFAULTS, ONE_SLOT])
 def test_chromium_uploads_a_file_keeps_its_state_and_downloads_the_results(replicas, setup, tmp_path):

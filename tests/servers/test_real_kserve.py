@@ -11,7 +11,6 @@ SERVER = "mlserver"
 MODEL_OF_EACH_CLIENT = ("detect", "classify", "embed", "shared", "shared", "embed")
 
 
-@pytest.mark.extended(except_for=["defaults"])
 @pytest.mark.parametrize("setup", SETUPS)
 def test_each_request_reaches_a_replica_that_has_its_model(replicas, setup, tmp_path):
     with client_urls(setup, replicas, tmp_path) as urls:

@@ -22,7 +22,6 @@ def app_url(replicas, sticky, folder):
         yield f"{gateway.url}/ui"
 
 
-@pytest.mark.extended(except_for=["gradio_session"])
 @pytest.mark.parametrize("flow", ["gradio_session", "gradio_curl"])
 def test_with_a_cookie_all_flows_succeed_and_every_replica_works(replicas, flow, tmp_path):
     with app_url(replicas, "cookie", tmp_path) as url:
@@ -34,7 +33,6 @@ def test_all_flows_from_one_address_succeed_on_one_replica(replicas, tmp_path):
         assert len(run_clients(SERVER, "gradio_session", [url] * CLIENTS, tmp_path)) == 1
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(not shutil.which("chromium"), reason="chromium is not installed: hack/tools.sh integration")
 def test_chromium_uploads_a_file_keeps_its_state_and_downloads_the_results(replicas, tmp_path):
     with app_url(replicas, "cookie", tmp_path) as url, start_browser() as browser:

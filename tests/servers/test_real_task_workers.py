@@ -47,7 +47,6 @@ def assert_each_task_ran_once(fleet):
     assert fleet.tasks.repeated() == set()
 
 
-@pytest.mark.extended(except_for=["celery"])
 @pytest.mark.parametrize("kind", FRAMEWORKS)
 def test_the_fleet_grows_shrinks_sleeps_and_wakes_without_losing_a_task(start_fleet, kind):
     fleet = start_fleet(kind)

@@ -58,26 +58,6 @@ def test_an_unknown_fast_case_is_an_error(run_tier):
     assert "test_table has no case ['tiny']" in run_tier("fast", case="tiny")
 
 
-@pytest.mark.parametrize(
-    ("flags", "cases"),
-    [([], ["large", "medium", "small"]), (["--no-extended"], ["medium", "small"])],
-    ids=["by default", "with --no-extended"],
-)
-def test_only_the_flag_leaves_out_extended_cases_and_never_a_fast_or_exempt_one(pytester, flags, cases):
-    pytester.makeini("[pytest]\nmarkers =\n slow\n extended")
-    table = """
-        import pytest
-
-        @pytest.mark.extended(except_for=["medium"])
-        @pytest.mark.slow(except_for=["small"])
-        @pytest.mark.parametrize("size", ["small", "medium", "large"])
-        def test_table(size): ...
-    """
-    pytester.makepyfile(**{"tests/unit/test_extended_example": table})
-    result = pytester.runpytest_inprocess("-p", "plugins.tiers", "--collect-only", "-q", "--timeout=0", *flags)
-    assert sorted(re.findall(r"::test_table\[(\w+)\]", result.stdout.str())) == cases
-
-
 @pytest.mark.parametrize(("selection", "name"), [("foreground", "test_redis"), ("not foreground", "test_pure")])
 def test_a_test_that_uses_redis_through_another_fixture_stays_in_the_foreground(pytester, selection, name):
     pytester.makeini("[pytest]\nmarkers = foreground")

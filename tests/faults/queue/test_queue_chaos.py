@@ -27,7 +27,6 @@ def test_every_acknowledged_request_ends_and_no_start_exceeds_the_limit(tmp_path
         assert all(seen[f"skewed:{form}"] > 0 for form in FORMS), seen
 
 
-@pytest.mark.extended(except_for=["batch--1h"])
 @pytest.mark.parametrize(
     ("form", "skew"), [("threads", "+1h"), ("threads", "-1h"), ("batch", "-1h"), ("asyncio", "+1h")]
 )
@@ -69,7 +68,6 @@ def test_all_slots_come_back_after_all_their_holders_were_killed(tmp_path):
     assert recovery(tmp_path, lease_seconds=1.0) <= 1.0 + 1.0, "a lease and a second"
 
 
-@pytest.mark.extended
 @pytest.mark.realtime
 def test_a_worker_that_was_stopped_for_several_leases_is_refused(tmp_path):
     with (

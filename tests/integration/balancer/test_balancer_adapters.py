@@ -420,7 +420,6 @@ def test_threads_share_their_connections_to_fifty_servers(fleet, kind):
     client.close()
 
 
-@pytest.mark.extended(except_for=["httpx"])
 @pytest.mark.parametrize(("http", "ours"), [(httpx, for_httpx), (httpx2, for_httpx2)], ids=["httpx", "httpx2"])
 def test_tasks_share_their_connections_to_fifty_servers(fleet, http, ours):
     """With more than a hundred connections in all, where the libraries' own pool closes what is idle."""
@@ -467,7 +466,6 @@ def silent():
         yield f"http://127.0.0.1:{hole.getsockname()[1]}"
 
 
-@pytest.mark.extended(except_for=["Httpx2-3600"])
 @pytest.mark.parametrize("timeout", [3600, None])
 def test_connect_timeout_is_one_second_while_another_endpoint_remains(connect, models, silent, timeout):
     """It would wait for an hour, or as long as the kernel likes."""

@@ -85,7 +85,6 @@ def interrupt_in(monkeypatch, owner, name, number):
     return completed
 
 
-@pytest.mark.extended(except_for=["Ctrl-C while it plays"])
 @pytest.mark.parametrize(
     ("number", "keep", "status"),
     [

@@ -28,7 +28,6 @@ def python():
     return EXAMPLE / ".venv" / "bin" / "python"
 
 
-@pytest.mark.extended
 def test_model_reproduces_its_documented_similarities(python):
     """Against what the model's own page gives for these sentences."""
     code = (

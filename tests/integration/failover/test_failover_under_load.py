@@ -134,7 +134,6 @@ def picker_of(folder, url):
         process.stop()
 
 
-@pytest.mark.extended(except_for=["sentinel"])
 @pytest.mark.parametrize(
     ("topology", "command"), [(three_shards, "status"), (watched, "plan")], ids=["cluster", "sentinel"]
 )

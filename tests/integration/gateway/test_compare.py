@@ -84,7 +84,6 @@ def test_llm_servers_need_no_flag_and_the_environment_adds_only_the_key(site, tm
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.extended
 def test_https_servers_with_a_base_path_get_their_keys_on_both_sides(site, tmp_path):
     write_certificates(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -130,7 +129,6 @@ def test_a_plain_server_gets_each_line_once(site, tmp_path):
     assert (row["rounds"], row["trimtab"]["failures"], row["trimtab"]["mean_ttft_seconds"]) == (3, 0, None)
 
 
-@pytest.mark.extended
 def test_a_server_that_dies_ends_the_run_with_the_earlier_rounds(site):
     is_dead = threading.Event()
 
@@ -146,7 +144,6 @@ def test_a_server_that_dies_ends_the_run_with_the_earlier_rounds(site):
     assert "one system prompt" not in out
 
 
-@pytest.mark.extended(except_for=["15"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_prints_the_finished_rounds_and_leaves_no_process(site, number):
     is_stuck = threading.Event()
@@ -171,7 +168,6 @@ def test_a_signal_prints_the_finished_rounds_and_leaves_no_process(site, number)
     assert not [pid for pid in (picker, envoy) if Path(f"/proc/{pid}").exists()]
 
 
-@pytest.mark.extended(except_for=["<lambda>-flags0-1-is unreachable"])
 @pytest.mark.parametrize(
     ("respond", "flags", "code", "message"),
     [

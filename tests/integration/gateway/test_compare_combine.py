@@ -57,7 +57,6 @@ def serve(embed):
     return MockServer(respond)
 
 
-@pytest.mark.extended(except_for=["padding without the mask"])
 @pytest.mark.parametrize(
     ("embed", "path", "changes_results"),
     [

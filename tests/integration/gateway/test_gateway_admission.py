@@ -105,7 +105,6 @@ def test_waiting_requests_are_released_by_priority(fleet, pool):
     assert [tag for _, tag in fleet.arrivals] == ["first", "5", "HIGH", "normal", "low"]
 
 
-@pytest.mark.extended(except_for=["the queue is full"])
 @pytest.mark.parametrize(
     ("admission", "flags", "code"),
     [
@@ -147,7 +146,6 @@ def test_a_client_that_hangs_up_leaves_the_queue(fleet, pool):
     assert fleet.metric(gateway, "refused_total", "abandoned") == 1
 
 
-@pytest.mark.extended(except_for=["Redis dies", "a picker dies"])
 @pytest.mark.parametrize("fault", ["Redis dies", "Redis hangs", "the controller's keys expire", "a picker dies"])
 def test_each_waiting_request_is_answered_exactly_once_after_a_fault(fleet, pool, fault):
     fleet.publish("web", [fleet.server("a", ["m"]), fleet.server("b", ["m"])], limit=4, admission=PATIENT)

@@ -100,7 +100,6 @@ def test_no_request_fails_when_pickers_and_redis_die(world):
     assert first.failed() == second.failed() == [[]] * CLIENTS
 
 
-@pytest.mark.extended(except_for=["with the picker"])
 @pytest.mark.parametrize("picker", ["with the picker", "without the picker"])
 def test_a_server_that_dies_fails_only_what_it_was_serving(world, picker):
     _, servers, (gateway, _) = world

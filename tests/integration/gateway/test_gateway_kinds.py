@@ -77,7 +77,6 @@ class AnonymousVllm(Handler):
         self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(page), page))
 
 
-@pytest.mark.extended(except_for=["no owner"])
 @pytest.mark.parametrize("api_key", ["", "unknown"], ids=["no owner", "no key"])
 def test_vllm_is_polled_although_its_models_do_not_identify_it(fleet, api_key):
     server = fleet.server("a", ["m"], AnonymousVllm)

@@ -146,7 +146,6 @@ def response_id(response):
     return re.search(r"resp_\w+", response.text)[0]
 
 
-@pytest.mark.extended(except_for=["bundled-bundled-whole"])
 @pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
 @pytest.mark.parametrize(("first", "second"), [("bundled",) * 2, ("bundled", "streaming"), ("streaming", "bundled")])
 def test_follow_ups_reach_the_server_that_stored_the_response(request, first, second, stream):

@@ -169,7 +169,6 @@ def test_an_adapter_that_was_loaded_by_hand_stays_on_its_server(shared, path):
     assert servers_of(shared[1], path=path, model="sql") == {"small"}
 
 
-@pytest.mark.extended(except_for=["one service-long prompt"])
 @pytest.mark.parametrize(
     ("body", "expected"),
     [
@@ -233,7 +232,6 @@ def test_a_long_prompt_is_not_retried_on_a_server_that_is_too_small(fleet):
     assert servers_of(gateway, 3, model="base", prompt="word" * 9000) == {503}
 
 
-@pytest.mark.extended(except_for=["several services"])
 @BOTH
 def test_an_adapter_that_servers_load_on_demand_spreads_over_those_that_can(fleet, target):
     able = [start(fleet, f"able{n}", resolvable=["sql"]) for n in range(6)]
@@ -266,7 +264,6 @@ def test_a_service_with_declared_models_is_not_asked_for_any_other(fleet):
     assert server.requests == []
 
 
-@pytest.mark.extended(except_for=["several services"])
 @BOTH
 def test_sglangs_adapter_names_reach_the_server_that_has_the_adapter_and_its_base(fleet, target):
     holder = start(fleet, "holder", adapters=["sql"], kind="sglang")
@@ -288,7 +285,6 @@ def test_each_service_can_have_its_own_api_key(fleet):
         assert post(gateway, headers=bearer(f"{other} key"), model=name).status_code == 401
 
 
-@pytest.mark.extended(except_for=["without it-one service"])
 @BOTH
 @pytest.mark.parametrize("has_key_file", [True, False], ids=["with the key file", "without it"])
 def test_a_client_without_the_api_key_gets_the_servers_401(fleet, target, has_key_file):

@@ -87,7 +87,6 @@ def test_uploads_beyond_their_share_are_refused_and_others_are_served(fleet, sma
     assert fleet.metric(small_gateway, "refused_total", labels) == refused_before + 1
 
 
-@pytest.mark.extended
 def test_of_200_slow_uploads_those_that_fit_are_served_and_the_others_are_refused_at_once(fleet):
     gateway = fleet.gateway("models/audio")
     size = 10_000_000

@@ -26,7 +26,6 @@ PAGE = read_section((ROOT / "docs/serve.md").read_text(), "Add the controller")
 ENVOY = Path("manifests/components/gateway/envoy.yaml")
 
 
-@pytest.mark.extended
 def test_fastapi_quickstart_ends_with_a_load_balanced_request(tmp_path):
     *commands, request = re.findall(r"^\$ (.*)", PAGE, re.MULTILINE)
     assert len(commands) == 6

@@ -7,7 +7,6 @@ from lab.counts.record import ADVICE, find_rises
 from lab.counts.workloads import WORKLOADS
 
 
-@pytest.mark.extended(except_for=["chat", "small"])
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_a_request_takes_no_more_messages_and_connections_than_recorded(workload):
     assert not find_rises(workload, count_in_envoy(WORKLOADS[workload])), ADVICE

@@ -54,7 +54,6 @@ def server_of(gateway, **body):
     return post(gateway, **body).json()["server"]
 
 
-@pytest.mark.extended(except_for=["command3", "trimtab serve --policy services/"])
 @pytest.mark.parametrize(
     "command",
     sorted({c for page in PAGES for c in shown(page) if c.startswith("trimtab serve ") and "--tls-cert" not in c}),

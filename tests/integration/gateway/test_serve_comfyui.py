@@ -49,14 +49,12 @@ def count_prompts(url):
     return len(requests.get(f"{url}/history", timeout=PATIENCE_SECONDS).json())
 
 
-@pytest.mark.extended(except_for=["defaults"])
 @pytest.mark.parametrize("setup", SETUPS)
 def test_clients_without_a_session_get_their_own_images(replicas, setup, tmp_path):
     with client_urls(setup, replicas, tmp_path) as urls:
         check_images(urls, lambda: headers_of(setup))
 
 
-@pytest.mark.extended(except_for=["defaults"])
 @pytest.mark.parametrize("setup", SETUPS)
 def test_clients_with_a_session_for_each_flow_get_their_own_images_from_all_replicas(replicas, setup, tmp_path):
     before = {url: count_prompts(url) for url in replicas}
@@ -65,7 +63,6 @@ def test_clients_with_a_session_for_each_flow_get_their_own_images_from_all_repl
     assert [url for url in replicas if count_prompts(url) > before[url]] == replicas
 
 
-@pytest.mark.extended(except_for=["three"])
 @pytest.mark.parametrize(("count", "view_code"), [(1, ""), (3, "no_server")], ids=["one replica", "three"])
 def test_without_the_picker_no_listing_passes_and_no_file_is_guessed(replicas, count, view_code, tmp_path):
     limited_key = APPLICATION_KEY.replace("app", "limited")

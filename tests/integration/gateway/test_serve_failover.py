@@ -69,7 +69,6 @@ def send(gateway, faults, path="/infer", **fields):
     return response, len(ports)
 
 
-@pytest.mark.extended(except_for=["localhost-500"])
 @pytest.mark.parametrize("first", ["reset", 500, 429, 503])
 def test_a_repeatable_request_is_retried_exactly_once(gateway, first):
     for second, status in ((200, 200), (500, 500), ("reset", 503)):
@@ -82,7 +81,6 @@ def test_a_large_body_is_retried(gateway):
     assert send(gateway, ["reset"], tensor="0" * 5_000_000)[0].ok
 
 
-@pytest.mark.extended(except_for=["127.0.0.1-reset-503"])
 @pytest.mark.parametrize(("fault", "status"), [("reset", 503), (500, 500), (503, 503)])
 def test_a_request_with_side_effects_runs_once(gateway, fault, status):
     for name, options in WITH_SIDE_EFFECTS.items():

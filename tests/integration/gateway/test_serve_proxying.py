@@ -91,7 +91,6 @@ def is_reused_after(client, **response):
     return client.post("/a", json={}).json()["connection"] == first["connection"]
 
 
-@pytest.mark.extended(except_for=["stream"])
 @pytest.mark.parametrize(
     ("status", "content_type", "is_reused"),
     [(200, JSON, True), (500, JSON, False), (400, JSON, False), (200, EVENTS, False)],

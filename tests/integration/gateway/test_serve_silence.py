@@ -82,7 +82,6 @@ def test_a_long_pause_passes_without_a_timeout(fleet):
     assert read(serve(fleet), {"pauses": [0, LONG_PAUSE_SECONDS]}) == 2 * len(EVENT)
 
 
-@pytest.mark.extended
 def test_a_job_whose_stream_goes_silent_is_retried(fleet):
     gateway = serve(fleet, "--timeout=2s", "--jobs", f"--state-dir={fleet.folder / 'jobs'}")
     body = {"job": True, "pauses": [0, 10 * PATIENCE_SECONDS]}

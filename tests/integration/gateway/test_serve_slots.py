@@ -23,7 +23,6 @@ def serve(fleet, servers, *flags):
     return gateway
 
 
-@pytest.mark.extended(except_for=["servers that list a model"])
 @pytest.mark.parametrize("models", [None, ["m"]], ids=["plain servers", "servers that list a model"])
 def test_two_gateways_give_each_server_one_request_at_a_time(fleet, models):
     servers = [fleet.server(name, models) for name in "abc"]

@@ -61,7 +61,6 @@ def answers(gateway, path, model, count=8):
     return {each.json()["server"] if each.ok else each.status_code for each in responses}
 
 
-@pytest.mark.extended(except_for=["open"])
 @pytest.mark.parametrize("api_key", ["", "secret"], ids=["open", "with a key"])
 def test_infinity_servers_are_routed_by_their_own_lists(fleet, api_key):
     (keys := fleet.folder / "keys").write_text("secret")
@@ -76,7 +75,6 @@ def test_infinity_replicas_accept_any_name(fleet):
     assert answers(gateway, "/embeddings", "placeholder") == {"bge"}
 
 
-@pytest.mark.extended(except_for=["Infinity needs a key"])
 @pytest.mark.parametrize(
     ("handler", "path", "api_key"),
     [
@@ -101,7 +99,6 @@ def test_a_named_service_accepts_any_name_while_a_replica_has_not_started(fleet)
     assert answers(gateway, CHAT, "placeholder") == {"a"}
 
 
-@pytest.mark.extended(except_for=["Infinity"])
 @pytest.mark.parametrize("handler", [LlamaCpp, Infinity])
 def test_servers_whose_lists_all_need_a_key_serve_as_one_service(fleet, handler):
     gateway = serve(fleet, *(start(fleet, name, handler, "secret") for name in "ab"))

@@ -30,7 +30,6 @@ def servers_of(send, gateway, path):
     return {send(gateway, path).json().get("server") for _ in range(10)}
 
 
-@pytest.mark.extended(except_for=["with its service"])
 @pytest.mark.parametrize(
     ("before", "after", "prefix", "taker"),
     [

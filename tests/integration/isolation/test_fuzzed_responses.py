@@ -4,7 +4,6 @@ import pytest
 from support.fuzz.run import run_round
 
 
-@pytest.mark.extended(except_for=["1"])
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_fuzzed_input_affects_no_other_policy_and_keeps_values_in_range(seed):
     assert run_round(seed, ticks=6).answers > 500

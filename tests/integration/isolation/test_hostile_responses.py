@@ -55,7 +55,6 @@ def served(house, team):
 WHOLE = [f"http://10.0.0.{n}:80" for n in range(1, 4)]
 
 
-@pytest.mark.extended(except_for=["no-text"])
 @pytest.mark.parametrize(
     ("name", "value"),
     [
@@ -97,7 +96,6 @@ def odd_values(value):
     return say
 
 
-@pytest.mark.extended(except_for=["deep"])
 @pytest.mark.parametrize(
     "say",
     [

@@ -49,7 +49,6 @@ def test_only_an_admin_finds_and_retries_another_tenants_job(serve, server, tmp_
     eventually(lambda: logged_attempts() == [(job_id, 422), (job_id, 200)])
 
 
-@pytest.mark.extended
 def test_the_manuals_commands_retry_a_failed_job_and_leave_its_queue_running(serve, server, tmp_path):
     client = serve(f"images={server.url}")
     eventually(lambda: "serve/images" in client.call("GET", "/trimtab/jobs/queues").text)

@@ -1,6 +1,5 @@
 """Each service of `serve --jobs` has a queue, which outlasts its servers and the flags."""
 
-import pytest
 from redis import Redis
 from support.eventually import eventually
 from support.job_server import JobServer, jsonl
@@ -55,7 +54,6 @@ def test_files_that_were_stored_under_a_policys_name_are_served_without_it(serve
     assert {file["id"] for file in client.call("GET", "/v1/files").json()["data"]} == {hidden, visible}
 
 
-@pytest.mark.extended
 def test_a_named_services_jobs_wait_for_that_name_and_move_with_it(serve, server, stack, tmp_path):
     client = serve(f"Images={server.url}")
     eventually(lambda: client.call("POST", "/trimtab/jobs/pause?service=images").ok)

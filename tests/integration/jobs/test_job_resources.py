@@ -22,7 +22,6 @@ def start_waiting(stack, gateway, location):
     return connection
 
 
-@pytest.mark.extended(except_for=["soft"])
 @pytest.mark.parametrize(("limits", "statuses"), [("256:", {200}), ("768:768", {200, 409, 503})], ids=["soft", "hard"])
 def test_a_job_runs_once_despite_sighup_and_more_waiters_than_the_limit_allows(
     stack, server, tmp_path, limits, statuses
@@ -41,7 +40,6 @@ def test_a_job_runs_once_despite_sighup_and_more_waiters_than_the_limit_allows(
     assert (len(server.requests), gateway.child_pid("jobs.process")) == (1, pid)
 
 
-@pytest.mark.extended
 def test_removed_services_free_their_threads_and_connections_and_can_return(serve, server, stack, tmp_path):
     def has_only_the_first_queues():
         """Each served queue has a subscription. These are the home queue's and the remaining service's."""

@@ -38,7 +38,6 @@ def test_a_servers_error_is_the_result_of_a_failed_job(shared, status):
     assert (job["status"], job["status_code"], job["attempts"]) == ("failed", status, 1)
 
 
-@pytest.mark.extended(except_for=["429"])
 @pytest.mark.parametrize("status", [429, 502, 503])
 def test_a_refusal_is_retried_and_shows_in_the_attempts(shared, status):
     shared.server.statuses += [status] * 2
@@ -134,7 +133,6 @@ def test_queued_jobs_have_positions_and_can_be_cancelled_or_expire(serve, server
     assert [request.body for request in server.requests] == [b"", b"third"]
 
 
-@pytest.mark.extended
 def test_a_job_that_keeps_crashing_its_server_fails_and_others_do_not(serve, server):
     client = serve(server.url)
     poison = client.submit("/crash")

@@ -12,7 +12,6 @@ STRANGERS = (
 )
 
 
-@pytest.mark.extended(except_for=["default"])
 @pytest.mark.parametrize(
     ("who", "flags", "operators"),
     [

@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from uuid import uuid4
 
-import pytest
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.job_server import JobClient
 
@@ -31,7 +30,6 @@ def open_idle_socket(port):
     return connection
 
 
-@pytest.mark.extended
 def test_a_stop_after_reloads_finishes_a_request_and_then_closes_idle_sockets(stack, server, tmp_path):
     def respond(call):
         return Reply(status=101, headers=UPGRADE) if call.headers["Upgrade"] else server.respond(call)

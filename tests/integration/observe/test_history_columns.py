@@ -103,7 +103,6 @@ def read(backfilled_prometheus):
     return read_namespace
 
 
-@pytest.mark.extended(except_for=["scraped-twice"])
 @pytest.mark.parametrize("case", GPU_CASES)
 def test_every_minute_has_the_mean_gpus_per_replica(read, case):
     expected = [GPU_CASES[case][1]] * 20
@@ -125,7 +124,6 @@ def test_prefix_cache_is_unknown_if_the_server_has_no_counters(read):
     assert not read("requests").known(Column.CACHE_HITS)
 
 
-@pytest.mark.extended(except_for=["istio", "vllm"])
 @pytest.mark.parametrize("preset", preset_names())
 def test_prefix_cache_is_queried_only_for_presets_that_have_a_hit_rate(read, preset):
     assert (Column.CACHE_HITS in read("vllm", preset).columns) == ("cacheHitRate" in load_preset(preset).queries)

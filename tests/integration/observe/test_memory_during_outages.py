@@ -10,8 +10,6 @@ import sys
 import threading
 from contextlib import contextmanager
 
-import pytest
-
 from bench.tick_cost import controller, fleet
 from lab.cluster.emulator.emulator import write_kubeconfig
 from lab.gateway import ROOT
@@ -64,7 +62,6 @@ def breaking_off(response):
             thread.join()
 
 
-@pytest.mark.extended
 def test_memory_stays_level_while_every_call_fails_midway(tmp_path, record_property):
     fleet.write_policies(tmp_path / "policies", fleet.make_mixed_fleet("models"))
     as_in_the_image = dict(re.findall(r"(MALLOC_\w+)=(\d+)", (ROOT / "Dockerfile").read_text()))

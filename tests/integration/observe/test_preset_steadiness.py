@@ -44,7 +44,6 @@ def past(began):
     yield "# EOF\n"
 
 
-@pytest.mark.extended
 def test_equal_servers_keep_equal_weights(backfilled_prometheus, redis_client, policy):
     began = int(time.time()) - 15 * SCRAPES - 60
     url = backfilled_prometheus("\n".join(past(began)))

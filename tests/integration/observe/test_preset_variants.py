@@ -98,7 +98,6 @@ def discovered(url):
     return {target.labels["service"]: target.preset.name for target in targets}
 
 
-@pytest.mark.extended(except_for=["tgi-with_total"])
 @pytest.mark.parametrize(("preset", "rename"), [(preset, rename) for preset in SERIES for rename in renamings(preset)])
 def test_the_controller_init_and_replay_read_rewritten_names_like_the_original_ones(
     url, observe, discovered, preset, rename

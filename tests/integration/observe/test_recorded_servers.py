@@ -152,7 +152,6 @@ def readings_of(view):
     return signals | totals | fleet | {"latency with waits": view.level.latency}
 
 
-@pytest.mark.extended(except_for=["fastapi", "vllm"])
 @pytest.mark.parametrize("name", SERVERS)
 def test_a_pipeline_changes_no_reading(view_of, name):
     # Pipelines that store the same names at the same time are replayed once.

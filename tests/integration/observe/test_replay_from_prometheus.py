@@ -128,7 +128,6 @@ def test_replay_reports_actual_replicas_and_replica_capacity(replay, began):
     assert len(service["series"]["at"]) == len(service["series"]["policy"]) == len(service["series"]["ran"])
 
 
-@pytest.mark.extended(except_for=["within a day"])
 @pytest.mark.parametrize("midnight", [0, 10320], ids=["within a day", "over midnight, where two queries meet"])
 def test_load_during_failed_scrapes_is_recovered_from_the_next_scrape(backfilled_prometheus, began, replay, midnight):
     began = began // 86400 * 86400 - midnight
@@ -150,7 +149,6 @@ def test_load_during_failed_scrapes_is_recovered_from_the_next_scrape(backfilled
     assert series[0] == pytest.approx(series[1], rel=0.1)
 
 
-@pytest.mark.extended
 def test_rejected_long_range_query_is_split(backfilled_prometheus, began, replay):
     text = "\n".join(past(began, gap=range(4000, 5800)))
     strict = backfilled_prometheus(text, "--query.max-samples=500")
@@ -252,7 +250,6 @@ def test_discovery_survives_a_refused_query(replay, monkeypatch):
     assert json.loads(replay(policy_folder=None))["services"][0]["policy"] == "models/llm"
 
 
-@pytest.mark.extended
 def test_several_services_begin_with_a_summary_and_the_total(url, tmp_path, capsys):
     for name, service in (("a", "llm"), ("b", "gone"), ("c", "llm")):
         text = POLICY.replace("name: llm", f"name: {name}").replace("service: llm", f"service: {service}")

@@ -8,7 +8,6 @@ from trimtab_controller.commands.replay.report import Direction
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.extended(except_for=["overloaded-True"])
 @pytest.mark.parametrize(
     ("scenario", "must_be_certain"),
     [

@@ -83,7 +83,6 @@ def prometheus_with_servers(backfilled_prometheus):
     return url, now
 
 
-@pytest.mark.extended(except_for=["Azure"])
 @pytest.mark.parametrize("name", STORES)
 def test_each_store_is_queried_in_its_own_dialect(prometheus_with_servers, serve, policy, tmp_path, name):
     url, now = prometheus_with_servers

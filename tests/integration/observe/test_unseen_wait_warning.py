@@ -71,7 +71,6 @@ def test_a_single_evaluation_warns_only_of_the_full_service(run, command):
     assert (exit_code, document["problems"]) == (0, [])
 
 
-@pytest.mark.extended
 def test_replay_notes_only_the_full_service(run):
     _, document = run("replay", "--policies=policies", "--save=history")
     assert ["the mean in flight stayed at 2" in json.dumps(each) for each in document["services"]] == [True, False]

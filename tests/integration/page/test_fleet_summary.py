@@ -1,6 +1,5 @@
 """The gateway's dashboard sums up a mixed fleet and its tenants, rendered in Chromium from `trimtab serve`."""
 
-import pytest
 import requests
 from integration.gateway.model_fleet import Fleet, Handler, post
 from support.browser import shown, text_of
@@ -17,7 +16,6 @@ class Metered(Handler):
         super().reply(status, {**document, "usage": {"prompt_tokens": 1200, "completion_tokens": 34}})
 
 
-@pytest.mark.extended
 def test_a_server_that_never_answered_is_under_no_model_and_tenants_have_their_tokens(tmp_path):
     (tmp_path / "keys").write_text(f"version: 2\nsearch {KEY} metrics\n")
     absent = f"http://127.0.0.1:{free_port()}"
@@ -42,7 +40,6 @@ def test_a_server_that_never_answered_is_under_no_model_and_tenants_have_their_t
     assert "search 1,200 34 0" in text_of(page)
 
 
-@pytest.mark.extended
 def test_a_server_that_never_started_counts_for_the_only_service_that_it_can_belong_to(tmp_path):
     absent = f"http://127.0.0.1:{free_port()}"
     with Fleet(tmp_path) as fleet:

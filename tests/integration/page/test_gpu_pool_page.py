@@ -11,7 +11,6 @@ from trimtab_controller.report.http import HttpServer
 from trimtab_controller.report.metrics import Metrics
 
 
-@pytest.mark.extended(except_for=["the overview"])
 @pytest.mark.parametrize("place", ["", "m/images"], ids=["the overview", "a member's page"])
 def test_a_pool_has_a_table_and_an_area_for_each_model(place, tmp_path):
     metrics = Metrics()

@@ -187,7 +187,6 @@ def ticked(history, rules, *, seconds=(0.1, 0.1), ticks=3, weights=None, **seen)
         history.add(TickReport(at, Snapshot(at, {rules.key: service}), (plan,), acted=frozenset({rules.key})))
 
 
-@pytest.mark.extended(except_for=["asleep"])
 @pytest.mark.parametrize(
     ("seen", "first"),
     [
@@ -229,7 +228,6 @@ def llm_page(history, url, folder, place, slo, ttft=0.2, capacity=None, demand=N
 BOTH_PAGES = pytest.mark.parametrize("place", ["", KEY], ids=["list", "service"])
 
 
-@pytest.mark.extended(except_for=["service"])
 @BOTH_PAGES
 def test_healthy_llm_shows_its_token_targets_and_nothing_in_red(history, url, tmp_path, place):
     page = llm_page(history, url, tmp_path, place, {"ttft": "2s", "itl": "50ms"})

@@ -37,7 +37,6 @@ def queue_row(url, folder):
     return [text_of(cell) for cell in re.findall(r"<td.*?</td>", panel)] or text_of(panel)
 
 
-@pytest.mark.extended
 def test_controller_shows_a_policys_queue_and_says_when_redis_is_down(tmp_path):
     (tmp_path / "policies").mkdir()
     (tmp_path / "policies/images.yaml").write_text(POLICY)
@@ -75,7 +74,6 @@ def test_gateway_shows_its_jobs(tmp_path):
     assert row[1:] == ["0", "1", "unknown", "unknown", "0"]
 
 
-@pytest.mark.extended
 def test_gateway_shows_the_backlog_batches_and_a_servers_error_as_text(tmp_path):
     markup = "<img src=x onerror=alert(1)>"
     flags = ["--jobs", "--jobs-operators=local", f"--state-dir={tmp_path}"]

@@ -4,7 +4,6 @@ import pytest
 from support.log_rate import assert_logged_quietly
 
 
-@pytest.mark.extended(except_for=["prometheus-hang"])
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refuse", "hang"])
 @pytest.mark.parametrize("system", ["prometheus", "redis", "kubernetes"])

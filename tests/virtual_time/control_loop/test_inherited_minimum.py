@@ -93,7 +93,6 @@ def test_only_a_persons_edit_of_the_minimum_needs_no_hand_over(world, manager):
     assert (world.hpa_bounds()[0] > 3) == is_person
 
 
-@pytest.mark.extended(except_for=["raised"])
 @pytest.mark.slow
 @pytest.mark.parametrize("edits", [[3], [6, OWN_MINIMUM]], ids=["raised", "raised and put back"])
 def test_an_edited_minimum_is_the_floor_after_load_has_come_and_gone(world, edits):

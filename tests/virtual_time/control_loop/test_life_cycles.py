@@ -16,7 +16,6 @@ OFFICE_HOURS = Event(0, "trigger", 1700)
 QUEUES = {"own": {"uses_queue": True}, "BullMQ": {"uses_queue": True, "bullmq_version": 6}}
 
 
-@pytest.mark.extended(except_for=["0", "1", "2"])
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_a_random_life_cycle_has_no_violation(seed):
@@ -52,7 +51,6 @@ def test_the_simulator_notices_a_missing_rule(monkeypatch, module, name, replace
     assert violation in play(LifeCycleScene(events=events)).violations
 
 
-@pytest.mark.extended(except_for=["due-6", "not due-6"])
 @pytest.mark.slow
 @pytest.mark.parametrize("version", [5, 6])
 @pytest.mark.parametrize(
@@ -71,7 +69,6 @@ def test_only_a_bullmq_job_that_can_run_wakes_the_service(version, events, wakes
     assert (outcome.wakes, outcome.violations) == (wakes, {})
 
 
-@pytest.mark.extended(except_for=["removed-own"])
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", QUEUES)
 @pytest.mark.parametrize("edit", ["observe", "no concurrency", "removed"])

@@ -37,7 +37,6 @@ def test_pods_that_request_only_a_gpu_serve_their_load_and_return_to_the_minimum
     assert (scene.initial_replicas, outcome.final_replicas) == (3, 1)
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_slow_uploads_add_no_replicas():
     scene = ScalingScene(work_seconds=5, load_seconds=900, slots=4, states_slo=False)

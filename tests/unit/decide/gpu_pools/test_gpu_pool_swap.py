@@ -119,7 +119,6 @@ def seconds_until_answer(holder, called_at):
     return called.scheduled_at + called.startup_seconds - called_at
 
 
-@pytest.mark.extended(except_for=["40-5"])
 @pytest.mark.slow(except_for=["40-20"])
 @pytest.mark.parametrize("startup_seconds", [5, 20, 150])
 @pytest.mark.parametrize("idle_seconds", [0, 40])

@@ -29,7 +29,6 @@ def ramping(before, after, replicas, seed, hours=2.0):
     return Model(Scene(SERVER, [Load(REPLICA_RPS * n, MIX) for n in need], replicas, 180.0, seed))
 
 
-@pytest.mark.extended
 def test_gpus_follow_the_load_from_one_model_to_another(monkeypatch):
     monkeypatch.setattr(gpu_cluster, "INTERVAL_SECONDS", 15.0)  # the default of a policy
     models = [ramping(10.0, 3.0, 11, 1), ramping(3.0, 10.0, 4, 2)]

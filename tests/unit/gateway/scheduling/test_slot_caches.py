@@ -50,7 +50,6 @@ def test_long_prompts_do_not_overflow_a_shared_context(scene):
     assert [ThroughGateway(each).play().failed for each in seeds_of(scene)] == [0] * 5
 
 
-@pytest.mark.extended(except_for=["chats"])
 @pytest.mark.slow
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_random_fleets_are_no_slower_than_by_least_connections(workload):

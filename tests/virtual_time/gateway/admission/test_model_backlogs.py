@@ -9,7 +9,6 @@ from lab.simulations.swaps.workloads import swapping_fleet
 JOBS = 240
 
 
-@pytest.mark.extended(except_for=["three servers"])
 @pytest.mark.parametrize(
     ("servers", "held_models", "slots", "is_stated", "seconds"),
     [

@@ -122,7 +122,6 @@ def last_burst_seconds(run):
     return [record.seconds - HOP_SECONDS for record in run.records[-8:]]
 
 
-@pytest.mark.extended(except_for=["3-2"])
 @pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize("slots", [1, 3])

@@ -162,7 +162,6 @@ def test_scale_in_stops_before_a_falling_hit_rate_violates_the_slo(actuator):
     assert any(tick.is_violated for tick in play(reports=False))
 
 
-@pytest.mark.extended(except_for=["desired_replicas"])
 @pytest.mark.slow
 @ACTUATORS
 def test_capacity_is_relearned_when_cache_aware_routing_raises_the_hit_rate(actuator):

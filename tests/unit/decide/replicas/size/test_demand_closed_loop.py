@@ -6,7 +6,6 @@ from support.decide.fleet_world import FULL, Fleet
 HOUR, BURST = 3600.0, 900.0
 
 
-@pytest.mark.extended(except_for=["0.4 requests/s, four times as many"])
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "times", "needed"),

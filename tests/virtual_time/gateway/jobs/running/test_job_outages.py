@@ -45,7 +45,6 @@ def random_outages(seed, max_seconds):
     return story, {**fleet, "seed": seed}
 
 
-@pytest.mark.extended(except_for=["0-30", "10-3600"])
 @pytest.mark.slow(except_for=["4-0"])
 @pytest.mark.parametrize(
     ("seed", "max_seconds"),
@@ -172,7 +171,6 @@ def test_a_tenants_bad_batch_does_not_pause_another_tenants_jobs(play):
     play(story)
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_bad_jobs_at_the_head_do_not_hide_the_good_ones(play):
     async def story(scene):
@@ -293,7 +291,6 @@ def test_jobs_that_keep_following_one_that_kills_the_engine_succeed(play, seed, 
     play(story, servers=1, slots=slots, seconds=2, seed=seed)
 
 
-@pytest.mark.extended(except_for=["hang-3"])
 @pytest.mark.slow(except_for=["crash-3", "kill engine-3"])
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("answer", ["hang", *BREAKAGES])
