@@ -222,6 +222,12 @@ def test_replicas_without_a_backlog_overrule_the_slope():
     assert continue_surge(totals((10, 30), (10, 40)), punctual_rps=4.0).arriving_rps == pytest.approx(40.0)
 
 
+@pytest.mark.parametrize("latency_seconds", [44.9, 45.0, 90.0])
+def test_a_latency_that_jumps_reads_as_at_most_eight_times_the_throughput(latency_seconds):
+    surge = continue_surge(totals((10, 30), (10, latency_seconds)), punctual_rps=1000.0)
+    assert surge.arriving_rps == pytest.approx(8 * 2 * 10.0, rel=0.1)
+
+
 def test_the_end_of_a_backlog_does_not_raise_the_capacity():
     assert continue_surge(totals((20, 40), (20, 30)), punctual_rps=4.0).full_rps == 10.0
 
