@@ -95,7 +95,7 @@ class Deployment(ExitStack):
             self._redis.process.kill()
             self._redis.restart()
         else:
-            command = {"forwarder": "jobs.process", "Envoy": "--config-path", "Redis": "redis-server"}[victim]
+            command = {"forwarder": "trimtab_gateway.jobs", "Envoy": "--config-path", "Redis": "redis-server"}[victim]
             wait_until(lambda: bool(self.gateway.child_pid(command)), PATIENCE_SECONDS, victim)
             pid = self.gateway.child_pid(command)
             if pid is None:

@@ -259,7 +259,8 @@ async def _serve(options: JobOptions) -> None:
     await service.run()
 
 
-if __name__ == "__main__":
+def main() -> None:
+    """Read the options from standard input, and run the jobs until the picker stops."""
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # meant for the picker, but `systemctl kill` sends it to all
     raise_open_file_limit()
     given: JobOptions = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the picker, over a private pipe

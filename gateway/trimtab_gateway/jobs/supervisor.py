@@ -145,7 +145,7 @@ class JobSupervisor:
 
     def _start_process(self) -> subprocess.Popen[bytes]:
         """Start the jobs process. Its options include secrets, so they go through a pipe."""
-        command = [sys.executable, "-P", "-m", "trimtab_gateway.jobs.process"]
+        command = [sys.executable, "-P", "-m", "trimtab_gateway.jobs"]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         process = start_child(command, stdin=subprocess.PIPE, env=environment, bufsize=0)
         pipe = cast("IO[bytes]", process.stdin)

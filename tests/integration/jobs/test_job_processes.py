@@ -26,7 +26,7 @@ def run_serve(*arguments, url="http://127.0.0.1:1", **environment):
 
 @pytest.mark.parametrize(
     "victim",
-    ["jobs.process", "redis-server", "--config-path", "serve"],
+    ["trimtab_gateway.jobs", "redis-server", "--config-path", "serve"],
     ids=["the jobs process", "Redis", "Envoy", "the gateway"],
 )
 def test_no_job_or_line_is_lost_when_a_process_is_killed(serve, server, victim, tmp_path):

@@ -31,13 +31,13 @@ def test_a_job_runs_once_despite_sighup_and_more_waiters_than_the_limit_allows(
     gateway = stack.enter_context(Serve(tmp_path / "log", server.url, *flags, trimtab=command))
     stack.callback(server.gate.set)
     location = JobClient(gateway.url).submit("/hold")
-    pid = gateway.child_pid("jobs.process")
+    pid = gateway.child_pid("trimtab_gateway.jobs")
     waiting = [start_waiting(stack, gateway, location) for _ in range(300)]
     eventually(lambda: len(list(Path(f"/proc/{pid}/fd").iterdir())) > (300 if statuses == {200} else 192))
     os.kill(pid, signal.SIGHUP)
     server.gate.set()
     assert {200} <= {connection.getresponse().status for connection in waiting} <= statuses
-    assert (len(server.requests), gateway.child_pid("jobs.process")) == (1, pid)
+    assert (len(server.requests), gateway.child_pid("trimtab_gateway.jobs")) == (1, pid)
 
 
 def test_removed_services_free_their_threads_and_connections_and_can_return(serve, server, stack, tmp_path):
@@ -50,7 +50,7 @@ def test_removed_services_free_their_threads_and_connections_and_can_return(serv
         (tmp_path / "new").replace(urls)
 
     def count_threads():
-        return len(list(Path(f"/proc/{client.gateway.child_pid('jobs.process')}/task").iterdir()))
+        return len(list(Path(f"/proc/{client.gateway.child_pid('trimtab_gateway.jobs')}/task").iterdir()))
 
     urls = tmp_path / "urls"
     lines = [f"kept={server.url}", *(f"app{number}={stack.enter_context(JobServer()).url}" for number in range(10))]

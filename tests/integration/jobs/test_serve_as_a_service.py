@@ -83,7 +83,11 @@ def test_a_reload_orphans_the_successor_so_that_systemd_adopts_it_and_waits_for_
 
 def test_sighup_to_all_processes_ends_none_and_repeats_no_job(serve, server):
     def list_processes():
-        return [gateway.process.pid, gateway.envoy_pid(), *map(gateway.child_pid, ("jobs.process", "redis-server"))]
+        return [
+            gateway.process.pid,
+            gateway.envoy_pid(),
+            *map(gateway.child_pid, ("trimtab_gateway.jobs", "redis-server")),
+        ]
 
     client = serve(server.url)
     gateway = client.gateway
