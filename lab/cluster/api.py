@@ -3,6 +3,7 @@
 The lab does not reuse the controller's client, so that a bug in that client cannot hide itself in tests.
 """
 
+import contextlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -48,6 +49,7 @@ class KubeApi:
     ) -> None:
         self.server = server
         self.timeout_seconds = timeout_seconds
+        self._watch: requests.Response | None = None
         self._session = requests.Session()
         self._session.trust_env = False  # never use a proxy for loopback
         self._session.headers["User-Agent"] = "trimtab-lab/1"
@@ -106,14 +108,21 @@ class KubeApi:
         """Send a DELETE request."""
         return self.call("DELETE", path, body, **params)
 
-    def watch(self, path: str) -> Iterator[Any]:
-        """Yield the watch events of a collection, starting with its current objects. The timeout limits each read."""
+    def watch(self, path: str, since: str = "0") -> Iterator[Any]:
+        """Yield a collection's events after a version, or else from its current objects on. Each read may time out."""
         url = self.server + path
         # Without a version, the server waits for its cache to catch up with etcd, and times out on a quiet collection.
-        params = {"watch": "1", "resourceVersion": "0"}
+        params = {"watch": "1", "resourceVersion": since}
         with self._session.get(url, params=params, stream=True, timeout=self.timeout_seconds) as response:
+            self._watch = response
             response.raise_for_status()
             yield from map(json.loads, response.iter_lines(chunk_size=None))
+
+    def interrupt_watch(self) -> None:
+        """End the read of another thread's `watch`, if there is one."""
+        if self._watch is not None:
+            with contextlib.suppress(OSError, RuntimeError, ValueError):  # it has already ended
+                self._watch.raw.shutdown()
 
     def answers(self, path: str) -> bool:
         """Return whether a GET request for the path succeeds."""

@@ -24,6 +24,7 @@ from lab.cluster.certificates import front_proxy_flags, write_certificates
 from lab.cluster.kubelet import NODE, Hooks, Kubelet
 from lab.cluster.metrics import EXTERNAL, ROOT, External, MetricsServer
 from lab.cluster.plane import ControlPlane
+from lab.cluster.pod_feed import WatchedPods
 from lab.cluster.pod_usage import PodUsageTable
 from lab.cluster.processes import Processes, StartError
 from lab.ports import free_port
@@ -85,7 +86,7 @@ class Cluster(ControlPlane):
         self.server = f"https://127.0.0.1:{self._port}"
         self.kubeconfig = self._kubeconfig("admin", {"client-certificate": "admin.crt", "client-key": "admin.key"})
         self._admin = self.api()
-        self.kubelet = Kubelet(self._api_for("admin"), hooks)
+        self.kubelet = Kubelet(self._api_for("admin"), WatchedPods(self._api_for("admin")), hooks)
         self._closing.append(self.kubelet.stop)
 
     @classmethod

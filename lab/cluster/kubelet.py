@@ -16,8 +16,8 @@ from typing import Any
 import requests
 
 from lab.cluster.api import ApiError, KubeApi
+from lab.cluster.pod_feed import ListedPods, Pod
 
-type Pod = dict[str, Any]
 NODE = "loopback"
 _LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 _HEARTBEAT_SECONDS = 8.0
@@ -52,11 +52,15 @@ class _Running:
 
 
 class Kubelet:
-    """Runs in a thread from `start()` to `stop()`. Owns `api`; closes it at the end."""
+    """Runs in a thread from `start()` to `stop()`. Owns `api` and `feed`; closes them at the end.
 
-    def __init__(self, api: KubeApi, hooks: Hooks | None = None, period_seconds: float = 0.2) -> None:
+    It acts on each change that the feed reports, and asks the hooks every `period_seconds`.
+    """
+
+    def __init__(self, api: KubeApi, feed: ListedPods, hooks: Hooks | None = None, period_seconds: float = 0.2) -> None:
         self.hooks = hooks or Hooks()
         self._api = api
+        self._feed = feed
         self.period_seconds = period_seconds
         self._pods: dict[str, _Running] = {}
         self._forced: dict[tuple[str, str], bool] = {}
@@ -68,11 +72,13 @@ class Kubelet:
 
     def start(self) -> None:
         """Start the sync loop, which registers the Node as soon as the API server responds."""
+        self._feed.start()
         self._thread.start()
 
     def stop(self) -> None:
         """End the thread, then call `on_stop` for every pod that still runs."""
         self._stopped.set()
+        self._feed.stop()
         if self._thread.is_alive():
             self._thread.join()
         for uid in list(self._pods):
@@ -98,17 +104,18 @@ class Kubelet:
 
     def _run(self) -> None:
         while not self._stopped.is_set():
+            self._feed.changed.clear()
             try:
                 self._sync_all()
             except (ApiError, requests.RequestException) as error:
                 _log.debug("kubelet: %s", error)  # the server is starting, stopping or broken on purpose
-            self._stopped.wait(self.period_seconds)
+            self._feed.changed.wait(self.period_seconds)
 
     def _sync_all(self) -> None:
         if time.monotonic() >= self._next_heartbeat_at:
             self._heartbeat()
             self._next_heartbeat_at = time.monotonic() + _HEARTBEAT_SECONDS
-        pods = self._api.get("/api/v1/pods", resourceVersion="0")["items"]
+        pods = self._feed.read()
         for pod in pods:
             try:
                 self._sync_pod(pod)
@@ -126,14 +133,7 @@ class Kubelet:
             self._stop_pod(uid)
             self._api.delete(path, {"gracePeriodSeconds": 0, "preconditions": {"uid": uid}})
             return
-        if not pod["spec"].get("nodeName"):
-            if self.hooks.is_schedulable and not self.hooks.is_schedulable(pod):
-                condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
-                self._api.merge(f"{path}/status", {"status": {"conditions": [condition]}})
-                return
-            binding = {"metadata": {"name": meta["name"]}, "target": {"kind": "Node", "name": NODE}}
-            self._api.post(f"{path}/binding", binding)
-        elif pod["spec"]["nodeName"] != NODE:
+        if uid not in self._pods and not self._schedule(pod, path):
             return
         running = self._pods.get(uid)
         if running is None:
@@ -152,6 +152,19 @@ class Kubelet:
             if ready != running.ready or not running.ready_since:
                 running.ready, running.ready_since = ready, _now()
             self._api.merge(f"{path}/status", {"status": _pod_status(running)})
+
+    def _schedule(self, pod: Pod, path: str) -> bool:
+        """Bind a pod to the node, or mark it unschedulable. Return whether it is on the node."""
+        if node := pod["spec"].get("nodeName"):
+            return bool(node == NODE)
+        if self.hooks.is_schedulable and not self.hooks.is_schedulable(pod):
+            condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
+            if not pod.get("status", {}).get("conditions"):
+                self._api.merge(f"{path}/status", {"status": {"conditions": [condition]}})
+            return False
+        binding = {"metadata": {"name": pod["metadata"]["name"]}, "target": {"kind": "Node", "name": NODE}}
+        self._api.post(f"{path}/binding", binding)
+        return True
 
     def _is_ready(self, running: _Running) -> bool:
         meta = running.pod["metadata"]

@@ -15,7 +15,8 @@ import yaml
 from redis import Redis
 
 from lab.cluster.control_plane import Cluster
-from lab.cluster.kubelet import Hooks, Pod
+from lab.cluster.kubelet import Hooks
+from lab.cluster.pod_feed import Pod
 from lab.gateway import CONFIG
 from lab.ports import free_port
 from lab.process import READY_WITHIN_SECONDS, LabError, Process, http_ready

@@ -18,7 +18,7 @@ HPA_SYNC_SECONDS = 0.25
 HPA_STABILIZATION_SECONDS = 2.0
 """How long the HPA controller waits before it scales in. Every scale-in of a test takes this long."""
 KUBELET_PERIOD_SECONDS = 0.1
-"""How often the stand-in kubelet lists pods. Shorter starts pods sooner, and costs CPU all the time."""
+"""How often the stand-in kubelet asks its hooks. Shorter makes pods ready sooner, and costs CPU all the time."""
 
 ACTIVE_COLLECTIONS = (
     "/apis/autoscaling/v2/namespaces/{}/horizontalpodautoscalers",

@@ -20,6 +20,7 @@ from lab.cluster.emulator.server import Router, Server
 from lab.cluster.emulator.store import Store
 from lab.cluster.kubelet import Hooks, Kubelet
 from lab.cluster.plane import ControlPlane
+from lab.cluster.pod_feed import ListedPods
 from lab.cluster.pod_usage import PodUsageTable
 
 
@@ -50,7 +51,7 @@ class Emulator(ControlPlane):
         self.server = http.url
         self.kubeconfig = write_kubeconfig(folder / "emulator.kubeconfig", self.server)
         self._closing.append(self.kubeconfig.unlink)
-        self.kubelet = Kubelet(KubeApi(self.server), hooks)
+        self.kubelet = Kubelet(KubeApi(self.server), ListedPods(KubeApi(self.server)), hooks)
         self._closing.append(self.kubelet.stop)
         controllers = Controllers(
             self.store, self.metrics, hpa_sync_seconds=hpa_sync_seconds, downscale_seconds=downscale_seconds
