@@ -3,18 +3,15 @@
 import asyncio
 from dataclasses import replace
 from itertools import pairwise
-from random import Random
 
 import pytest
 from support.played_envoy import PlayedEnvoy
 
 from lab.clock import VirtualClock, VirtualEventLoop
-from lab.models.servers.calls import HOP_SECONDS
 from lab.models.servers.plain import State
 from lab.simulations.gateway.clients import GAVE_UP, ClientSpec
-from lab.simulations.gateway.generator import draw_calls
 from lab.simulations.gateway.scenes import Scene
-from lab.simulations.gateway.scripted import Fleet, play
+from lab.simulations.gateway.stalls import draw_impatient_scene, play_and_find_stalls
 from trimtab.contract import Admission, Balancing
 from trimtab_gateway.pool.breaker import LONGEST_PAUSE_SECONDS
 from trimtab_gateway.pool.health import HealthState
@@ -176,19 +173,6 @@ IMPATIENT = ClientSpec(patience_seconds=4.0)
 HANG = (30.0, lambda played: played.servers[0].set_state(State.HANGING))
 
 
-def play_and_find_stalls(scene, clients, *steps):
-    """Return a run, and the numbers of the servers that were stalled just after any request's arrival."""
-    stalled = set()
-
-    def observe(played):
-        servers = enumerate(played.service.pool.servers)
-        stalled.update(number for number, server in servers if server.health.state is HealthState.STALLED)
-
-    calls = draw_calls(scene)
-    observations = [(call.at_seconds + 2 * HOP_SECONDS, observe) for call in calls]
-    return play(Fleet.of(scene), calls, scene.flags, steps=[*steps, *observations], clients=clients), stalled
-
-
 @pytest.mark.slow(except_for=["nothing stated"])
 @pytest.mark.parametrize(
     "changes",
@@ -222,26 +206,9 @@ def test_a_server_is_also_stalled_while_its_client_keeps_waiting():
 
 
 @pytest.mark.slow(except_for=["1"])
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 70))])
+@pytest.mark.parametrize("seed", range(10))  # `make simulate ARGS="stalls 0 70"` has more
 def test_impatient_clients_stall_no_healthy_server(seed):
-    random = Random(seed)
-    scene = Scene(
-        seed,
-        requests=200,
-        work_seconds=random.choice([0.1, 0.4, 2.0]),
-        load=random.uniform(0.3, 1.5),
-        servers=random.randint(2, 8),
-        slots=random.choice([1, 1, 2, 4, 8]),
-        kind=random.choice(["queue", "queue", "refuse", "dynamic-batch"]),
-        refusal_status=409,
-        slowest_speed=random.choice([1.0, 1.0, 0.6, 0.4]),
-        stops_on_disconnect=random.random() < 0.3,
-        sigma=random.choice([0.0, 0.4, 0.8]),
-        burst_size=random.choice([1, 1, 8]),
-        states_slots=seed % 2 == 0,
-    )
-    clients = ClientSpec(random.choice([1, 2, 4]) * scene.longest_seconds, has_random_patience=True)
-    played, stalled = play_and_find_stalls(scene, clients)
+    played, stalled = play_and_find_stalls(*draw_impatient_scene(seed))
     assert played.count(GAVE_UP.status)
     assert not stalled
 
