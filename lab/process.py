@@ -18,10 +18,11 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Self
+from typing import IO, ClassVar, Self
 from urllib.parse import urlsplit
 
 from lab import guard
+from lab.fork_server import ForkedChild, ForkServers, Launch
 from trimtab_common.errors import TrimtabError
 
 POLL_SECONDS = 0.02
@@ -45,7 +46,10 @@ class Process:
         log: the file that holds its stdout and stderr.
     """
 
-    def __init__(self, name: str, popen: subprocess.Popen[bytes], log: Path) -> None:
+    fork_servers: ClassVar[ForkServers | None] = None
+    """Starts the commands that it can, which saves their imports. Only tests set it: a benchmark needs real starts."""
+
+    def __init__(self, name: str, popen: subprocess.Popen[bytes] | ForkedChild, log: Path) -> None:
         self.name = name
         self.log = log
         self._popen = popen
@@ -75,22 +79,22 @@ class Process:
             LabError: it cannot be started, ended, or is not ready in time; it is stopped then.
         """
         log.parent.mkdir(parents=True, exist_ok=True)
-        # The shell waits for a line on stdin before it execs the program. That line is sent only after the guard knows
-        # the process group, so the program cannot be orphaned. If the parent dies first, the shell exits.
-        gate = ["/bin/sh", "-c", 'read -r go || exit 1; exec "$@" </dev/null', "sh", *command]
+        launch = Launch(
+            command=list(map(str, command)),
+            env=dict(os.environ if env is None else env),
+            folder=str(Path(folder or ".").absolute()),
+            stdout=str((stdout or log).absolute()),
+            stderr=str(log.absolute()),
+        )
         try:
-            with log.open("ab") as err, contextlib.ExitStack() as stack:
-                out: IO[bytes] = stack.enter_context(stdout.open("ab")) if stdout is not None else err
-                popen = subprocess.Popen(  # noqa: S603 - the lab's own programs
-                    gate, stdin=subprocess.PIPE, stdout=out, stderr=err, env=env, cwd=folder, start_new_session=True
-                )
+            with log.open("ab") as err, Path(launch.stdout).open("ab") as out:
+                if cls.fork_servers and cls.fork_servers.can_start(launch):
+                    process = cls(name, cls.fork_servers.start(launch), log)
+                    _guard.add(process.pid)
+                else:
+                    process = cls(name, _spawn_guarded(launch, out, err), log)
         except OSError as error:
             raise LabError(f"{name}: cannot be started: {error}") from error
-        _guard.add(popen.pid)
-        process = cls(name, popen, log)
-        assert popen.stdin is not None  # noqa: S101 - for the type checker
-        with contextlib.suppress(BrokenPipeError), popen.stdin as go:
-            go.write(b"go\n")
         if ready is not None:
             try:
                 process.wait_ready(ready, ready_within_seconds)
@@ -192,6 +196,21 @@ class Process:
     def _tail(self) -> str:
         lines = self.last_lines()
         return "; its last lines:\n  " + "\n  ".join(lines) if lines else f" (nothing in {self.log})"
+
+
+def _spawn_guarded(launch: Launch, out: IO[bytes], err: IO[bytes]) -> subprocess.Popen[bytes]:
+    """Start a program in a session of its own, which the guard knows."""
+    # The shell waits for a line on stdin before it execs the program. That line is sent only after the guard knows
+    # the process group, so the program cannot be orphaned. If the parent dies first, the shell exits.
+    gate = ["/bin/sh", "-c", 'read -r go || exit 1; exec "$@" </dev/null', "sh", *launch.command]
+    popen = subprocess.Popen(  # noqa: S603 - the lab's own programs
+        gate, stdin=subprocess.PIPE, stdout=out, stderr=err, env=launch.env, cwd=launch.folder, start_new_session=True
+    )
+    _guard.add(popen.pid)
+    assert popen.stdin is not None  # noqa: S101 - for the type checker
+    with contextlib.suppress(BrokenPipeError), popen.stdin as go:
+        go.write(b"go\n")
+    return popen
 
 
 class Service(ABC):

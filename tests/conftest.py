@@ -12,6 +12,7 @@ pytest_plugins = [
     "plugins.tiers",
     "plugins.durations",
     "plugins.overhead",
+    "plugins.forks",
     "plugins.isolation",
     "plugins.skips",
     "plugins.planes",

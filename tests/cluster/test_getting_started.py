@@ -23,6 +23,8 @@ from lab.redis import RedisServer
 from trimtab.contract import Keys
 from trimtab_controller.commands.init.templates import render_installation
 
+pytestmark = pytest.mark.real_start
+
 SERVERS = {"llm": "vllm", "embed": "fastapi", "rank": "mlserver"}
 
 

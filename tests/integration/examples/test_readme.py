@@ -22,6 +22,8 @@ from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer
 from lab.serve import Serve
 
+pytestmark = pytest.mark.real_start
+
 README = (ROOT / "README.md").read_text()
 
 

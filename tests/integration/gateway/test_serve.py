@@ -79,6 +79,7 @@ def test_each_documented_command_serves(fleet, command, monkeypatch):
     assert server_of(serve_llms(fleet, *words, count=count), model="m") == "gpu"
 
 
+@pytest.mark.real_start
 def test_the_first_example_of_the_manual_ends_with_the_list_of_models(fleet):
     _create_environment, _install, start, request, *_ = shown("docs/serve.md")
     urls = {f"http://gpu{number}:8000": fleet.server(f"gpu{number}", ["m"]).url for number in (1, 2)}

@@ -12,7 +12,7 @@ from support.teams import TeamPrometheus, answer, policy, write
 
 from lab.clock import VirtualClock
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 DEEP = b"[" * 100_000
 MEMORY_LIMIT_BYTES = 256 << 20

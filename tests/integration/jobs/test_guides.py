@@ -15,6 +15,8 @@ from lab.process import Process
 from lab.redis import RedisServer
 from lab.serve import Serve
 
+pytestmark = pytest.mark.real_start
+
 
 def test_the_second_gateway_has_the_jobs_and_takes_the_requests_of_the_first(stack, server, tmp_path):
     redis = stack.enter_context(RedisServer.start(tmp_path / "redis", persistent=True))
