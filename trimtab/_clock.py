@@ -22,9 +22,6 @@ class Timer(Protocol):
 class Clock:
     """The operating system's clock, and the ways to wait on it."""
 
-    is_simulated = False
-    """Whether this is a simulated clock, whose offset from a server's clock is not reported as clock skew."""
-
     def time(self) -> float:
         """Return the wall-clock time in seconds since the epoch. It may jump in either direction."""
         return time.time()

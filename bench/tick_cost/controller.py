@@ -9,6 +9,7 @@ import sys
 import time
 from pathlib import Path
 
+from lab.no_skew import NO_SKEW
 from trimtab._clock import Clock
 from trimtab_common.logs import configure
 from trimtab_common.settings import Settings, Url
@@ -23,8 +24,6 @@ TIMEOUT_SECONDS = 60.0
 
 class SteppedClock(Clock):
     """A clock that stands still during a tick, so that a busy machine cannot make the controller skip policies."""
-
-    is_simulated = True
 
     at = 0.0
 
@@ -55,7 +54,7 @@ def main(policies: str, prometheus_url: str, redis_url: str, kubeconfig: str) ->
     # Prometheus and the sockets still count real seconds, so the deadline has to be far away as well.
     app.TICK_SHARE = 20.0
     clock = SteppedClock()
-    with app.build(settings, dry_run=False, clock=clock) as controller:
+    with app.build(settings, dry_run=False, clock=clock, skew=NO_SKEW) as controller:
         controller.loop.warm_start = None  # reads a policy's history once, in the background
         for line in sys.stdin:
             clock.at = float(line)

@@ -51,6 +51,7 @@ from trimtab_controller.observe.observer import Observer
 from trimtab_controller.observe.plain_list import BacklogReader
 from trimtab_controller.observe.queues import inspect_queues
 from trimtab_controller.observe.redis import policies_with_waiting_requests
+from trimtab_controller.observe.skew_reader import MEASURED_SKEW, SkewReader
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.http import HttpServer
 from trimtab_controller.report.metrics import Metrics
@@ -356,13 +357,21 @@ def _collect_garbage_rarely() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Clock = SYSTEM_CLOCK) -> Iterator[App]:
+def build(
+    settings: Settings,
+    *,
+    dry_run: bool,
+    daemon: bool = True,
+    clock: Clock = SYSTEM_CLOCK,
+    skew: SkewReader = MEASURED_SKEW,
+) -> Iterator[App]:
     """Load the policies, construct every part and close it in the end. Asks Redis only if a policy file is faulty.
 
     Args:
         dry_run: build no actor, so that nothing can be written.
         daemon: False for a read-only command, which neither joins the election nor writes the journal.
         clock: the source of time for every part.
+        skew: reads how far the clocks of Prometheus and the cluster are from that one.
 
     Raises:
         ConfigError: a setting is wrong, or no policy may be in force.
@@ -390,6 +399,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
             kube=kube,
             redis=redis,
             clock=clock,
+            skew=skew,
             on_notice=partial(_log_notice, log),
             on_metric_warning=lambda subject, text: log.warning(subject, message=text),
         )

@@ -87,8 +87,6 @@ class VirtualLoop(asyncio.BaseEventLoop):
 class LoopClock(Clock):
     """The time of the running event loop."""
 
-    is_simulated = True
-
     def __init__(self) -> None:
         self.monotonic = asyncio.get_running_loop().time  # type: ignore[method-assign]  # saves a call
 

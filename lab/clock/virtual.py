@@ -44,8 +44,6 @@ class _Timer:
 class VirtualClock(Clock):
     """A clock under the control of a test. Timers fire in order, each at exactly its due time."""
 
-    is_simulated = True
-
     def __init__(self, start: float = START) -> None:
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)

@@ -19,6 +19,7 @@ from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import Paths, deployment
 
 from lab.cluster.api import ApiError
+from lab.no_skew import NO_SKEW
 from trimtab.contract import Keys
 from trimtab_common.settings import Settings
 from trimtab_controller.app import build
@@ -330,7 +331,7 @@ class World:
         self.exporter.publish()
         keep_logging = mock.patch(f"{command.__module__}.configure")
         with keep_logging, contextlib.redirect_stdout(io.StringIO()) as output:
-            command(self.settings(**settings or {}), as_json=False, clock=self.clock, **options)
+            command(self.settings(**settings or {}), as_json=False, clock=self.clock, skew=NO_SKEW, **options)
         return output.getvalue()
 
     @contextlib.contextmanager
@@ -338,7 +339,7 @@ class World:
         """The daemon, built by its own composition root."""
         with (
             structlog.testing.capture_logs() as logs,
-            build(self.settings(**settings), dry_run=False, clock=self.clock) as app,
+            build(self.settings(**settings), dry_run=False, clock=self.clock, skew=NO_SKEW) as app,
         ):
             try:
                 yield Daemon(self, app, logs)

@@ -9,6 +9,7 @@ from functools import partial
 import requests
 from support.eventually import PATIENCE_SECONDS
 
+from lab.no_skew import NO_SKEW
 from trimtab_common.logs import configure
 from trimtab_controller.app import build
 from trimtab_controller.commands.explain import explain
@@ -44,12 +45,12 @@ class Log:
 class Controller:
     """`trimtab run` in this process, without its signal handlers. Its HTTP server starts at the first `get`."""
 
-    def __init__(self, settings, clock, log):
+    def __init__(self, settings, clock, log, skew=NO_SKEW):
         self._log = log
         self._first_line = len(log.lines)
         self._clock = clock
         self._stack = contextlib.ExitStack()
-        self.app = self._stack.enter_context(build(settings, dry_run=False, clock=clock))
+        self.app = self._stack.enter_context(build(settings, dry_run=False, clock=clock, skew=skew))
         self._http_server = None
         self._stop = clock.event()
         self._stopped = clock.event()

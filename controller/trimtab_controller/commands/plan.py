@@ -25,12 +25,13 @@ from trimtab_controller.observe.diagnosis.role_warnings import describe_unused_p
 from trimtab_controller.observe.diagnosis.shutdown import read_shutdown_warnings
 from trimtab_controller.observe.diagnosis.unseen_wait import describe_unseen_wait
 from trimtab_controller.observe.kubernetes.reader import read_pods
+from trimtab_controller.observe.skew_reader import MEASURED_SKEW, SkewReader
 
 
-def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> int:
+def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK, skew: SkewReader = MEASURED_SKEW) -> int:
     """Print what one tick would change, and why. Return 1 if a policy, a GPU pool or a system has a problem."""
     configure("console", "critical", sys.stderr)  # the plan itself is the output
-    with build(settings, dry_run=True, daemon=False, clock=clock) as app:
+    with build(settings, dry_run=True, daemon=False, clock=clock, skew=skew) as app:
         report = app.once(app.store.policies)
         warnings = [*map(str, app.store.current.warnings), *_warnings_about_pods(app, report.snapshot)]
         warnings += app.loop.observer.metric_warnings.texts()

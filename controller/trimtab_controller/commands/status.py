@@ -43,18 +43,26 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick_record import admission_status
+from trimtab_controller.observe.skew_reader import MEASURED_SKEW, SkewReader
 from trimtab_controller.report.traffic_share import measure_shares
 
 READ_TIMEOUT_SECONDS = 6.0
 
 
-def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, clock: Clock = SYSTEM_CLOCK) -> int:
+def status(
+    settings: Settings,
+    *,
+    as_json: bool,
+    watch_seconds: float | None,
+    clock: Clock = SYSTEM_CLOCK,
+    skew: SkewReader = MEASURED_SKEW,
+) -> int:
     """Print every policy's current state, repeatedly if `watch_seconds` is set.
 
     Return 1 if a policy is invalid or a system failed, else 0.
     """
     configure("console", "critical", sys.stderr)
-    with build(settings, dry_run=True, daemon=False, clock=clock) as app:
+    with build(settings, dry_run=True, daemon=False, clock=clock, skew=skew) as app:
         while True:
             app.store.refresh()
             state, problems = _collect_status(app)

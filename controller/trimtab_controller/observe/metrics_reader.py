@@ -23,6 +23,7 @@ from trimtab_controller.observe.prometheus.series_matching import (
     PolicyMetrics,
 )
 from trimtab_controller.observe.prometheus.signal_reader import SignalReader, default_queries
+from trimtab_controller.observe.skew_reader import MEASURED_SKEW, SkewReader
 
 
 @dataclass(slots=True)
@@ -40,7 +41,8 @@ class MetricsReader:
     Servers are queried in parallel and each server's queries in sequence, so a hung server costs one timeout per tick.
     """
 
-    def __init__(self, settings: Settings, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, settings: Settings, clock: Clock = SYSTEM_CLOCK, skew: SkewReader = MEASURED_SKEW) -> None:
+        self._skew = skew
         self._clock = clock
         self._settings = settings
         self._servers: dict[str, _Server] = {}
@@ -55,7 +57,8 @@ class MetricsReader:
         for url, server_policies in by_url.items():
             if url not in self._servers:
                 client = PrometheusServer(url, self._settings, self._clock)
-                self._servers[url] = _Server(client, BackgroundCall(SYSTEM, self._clock), ClockSkew(client))
+                skew = self._skew.track_server(client)
+                self._servers[url] = _Server(client, BackgroundCall(SYSTEM, self._clock), skew)
             server = self._servers[url]
             server.call.start(partial(server.read, server_policies, at, deadline))
         for url, server_policies in by_url.items():

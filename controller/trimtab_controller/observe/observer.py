@@ -54,7 +54,6 @@ from trimtab_controller.observe.external_queue import ExternalQueue
 from trimtab_controller.observe.gateway_signals import with_gateway_signals, with_riders
 from trimtab_controller.observe.kubernetes.discovery import discover_pods
 from trimtab_controller.observe.kubernetes.membership import Membership
-from trimtab_controller.observe.kubernetes.pod_times import PodTimes
 from trimtab_controller.observe.kubernetes.reader import (
     KUBERNETES_OFF_REASON,
     needs_kubernetes,
@@ -77,6 +76,7 @@ from trimtab_controller.observe.prometheus.optional_signals import fresh_optiona
 from trimtab_controller.observe.prometheus.promql import SignalQuery
 from trimtab_controller.observe.prometheus.series_matching import PolicyMetrics, classify_samples
 from trimtab_controller.observe.redis import RedisView, read_redis, unknown_redis
+from trimtab_controller.observe.skew_reader import MEASURED_SKEW, SkewReader
 from trimtab_controller.observe.unavailable import UnavailableServers
 
 type Views[T] = tuple[dict[str, T], list[Problem]]
@@ -104,17 +104,18 @@ class Observer:
         kube: KubeApi | None,
         redis: redis.Redis,
         clock: Clock = SYSTEM_CLOCK,
+        skew: SkewReader = MEASURED_SKEW,
         on_notice: Callable[[str], None] = lambda _: None,
         on_metric_warning: Callable[[str, str], None] = lambda *_: None,
     ) -> None:
-        self.metrics = MetricsReader(settings, clock)
+        self.metrics = MetricsReader(settings, clock, skew)
         self._kube = kube
         self._redis = redis
         self._bullmq = BullMqReader(settings, redis, clock)
         self._backlogs = BacklogReader(settings, redis, clock)
         self._external_queues = (self._bullmq, self._backlogs)
         self.membership = Membership()
-        self._pod_times = PodTimes(is_enabled=not clock.is_simulated)
+        self._pod_times = skew.track_pods()
         self._unavailable = UnavailableServers()
         self.notices: dict[tuple[str, str], str] = {}
         """What limits the choice of servers without being a failure, by policy key or namespace, and by kind."""

@@ -12,6 +12,7 @@ import pytest
 from support.eventually import PATIENCE_SECONDS, eventually
 
 from lab.cluster.certificates import Authority
+from lab.no_skew import NO_SKEW
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Denied, NotFound, Rejected, Throttled, TimedOut, Unreachable
 from trimtab_common.policy.presets import load_preset
@@ -304,7 +305,7 @@ def test_dead_server_does_not_affect_another(serve, policy, clock):
         handler.server.released.wait()
 
     good, bad = serve(lambda h: h.reply(EMPTY)), serve(hang)
-    reader = MetricsReader(settings(good.url), clock)
+    reader = MetricsReader(settings(good.url), clock, NO_SKEW)
     one = policy("one")
     two = policy("two", signals={"prometheus": bad.url, **one.spec.signals.model_dump(include={"rate"})})
     answer = reader.read([one, two], AT, Deadline.after(3600, clock))

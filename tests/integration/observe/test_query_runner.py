@@ -5,6 +5,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
+from lab.no_skew import NO_SKEW
 from trimtab_common.deadline import Deadline
 from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
@@ -46,7 +47,9 @@ def world(serve, policy, clock):
 
         server = serve(behave)
         server.clock = clock
-        reader = MetricsReader(Settings(prometheus_url=server.url, prometheus_timeout_seconds=PATIENCE_SECONDS), clock)
+        reader = MetricsReader(
+            Settings(prometheus_url=server.url, prometheus_timeout_seconds=PATIENCE_SECONDS), clock, NO_SKEW
+        )
         slow = {name: {"query": f"sum by ($by) (slow_metric_{name}{{$selector}})"} for name in ("rate", "latency")}
         policies = [
             policy("a", signals=slow),

@@ -13,12 +13,21 @@ from trimtab_common.settings import Settings
 from trimtab_controller import app as composition
 
 
+def build_without_skew(settings, clock):
+    if hasattr(clock, "is_simulated"):  # 0.14.0 asks its clock
+        clock.is_simulated = True
+        return composition.build(settings, dry_run=False, clock=clock)
+    from lab.no_skew import NO_SKEW  # noqa: PLC0415 - 0.14.0 lacks what this imports
+
+    return composition.build(settings, dry_run=False, clock=clock, skew=NO_SKEW)
+
+
 def main():
     settings = Settings(**json.loads(sys.argv[1]))
     clock = VirtualClock(start=float(sys.argv[2]))
     # These cap the Redis socket timeouts, which are in real time.
     composition.REDIS_SHARE = composition.LIMIT_REDIS_SECONDS = settings.redis_timeout_seconds
-    with structlog.testing.capture_logs(), composition.build(settings, dry_run=False, clock=clock) as app:
+    with structlog.testing.capture_logs(), build_without_skew(settings, clock) as app:
         for line in sys.stdin:
             clock.advance(float(line) - clock.time())
             app.store.refresh()

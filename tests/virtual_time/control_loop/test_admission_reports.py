@@ -3,6 +3,7 @@
 import pytest
 from virtual_world import INTERVAL
 
+from lab.no_skew import NO_SKEW
 from trimtab.contract import Keys
 from trimtab_controller.commands.explain import explain
 from trimtab_controller.commands.replay.from_journal import replay_journal
@@ -37,7 +38,7 @@ def test_refused_and_late_requests_are_slo_violations_in_every_report(world, ove
 
     settings = world.settings(journal=str(tmp_path / "journal"))
     violation = "30.0% of the requests were refused or late at the gateway"
-    assert status(settings, as_json=False, watch_seconds=None, clock=world.clock) == 0
+    assert status(settings, as_json=False, watch_seconds=None, clock=world.clock, skew=NO_SKEW) == 0
     printed = capsys.readouterr().out
     assert "gateway  12 waiting, 15 in flight; " in printed
     assert f"slo      violated: {violation}" in printed

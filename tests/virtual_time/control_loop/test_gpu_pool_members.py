@@ -8,6 +8,7 @@ import yaml
 from virtual_fleet import Workload
 from virtual_world import REPLICAS
 
+from lab.no_skew import NO_SKEW
 from trimtab.contract import Keys
 from trimtab_controller.act.conflict_backoff import ConflictBackoff
 from trimtab_controller.commands.plan import plan
@@ -57,7 +58,7 @@ def test_commands_show_what_each_member_has(world, capsys, command):
     add_member(world)
     world.start_controller()
     world.run_ticks(1)
-    command(world.settings(), as_json=False, clock=world.clock)
+    command(world.settings(), as_json=False, clock=world.clock, skew=NO_SKEW)
     table = capsys.readouterr().out.partition(f"GPU pool {world.namespace}/h100: ")[2].splitlines()
     assert table[0].startswith(f"{REPLICAS + 2} of {GPUS} GPUs")
     held = {row.split()[0]: row.split()[-1] for row in table[2:4]}

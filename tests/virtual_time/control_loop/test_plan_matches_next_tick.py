@@ -5,6 +5,7 @@ import json
 import pytest
 from virtual_world import IDLE_OFFSET, REPLICAS
 
+from lab.no_skew import NO_SKEW
 from trimtab_controller.commands.plan import plan
 
 TICKS = 24
@@ -33,7 +34,7 @@ def controller(world):
 
 def run_plan(world, capsys):
     """Return what `trimtab plan -o json` prints for the policy `chat`."""
-    assert plan(world.settings(), as_json=True, clock=world.clock) == 0
+    assert plan(world.settings(), as_json=True, clock=world.clock, skew=NO_SKEW) == 0
     world.log.attach()  # the command has configured logging for itself
     (chat,) = [one for one in json.loads(capsys.readouterr().out)["plans"] if one["policy"] == world.chat]
     return chat

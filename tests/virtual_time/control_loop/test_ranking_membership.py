@@ -7,6 +7,7 @@ from support.objects import deployment
 from virtual_world import REPLICAS
 
 from lab.mocks.proxy import Answer
+from lab.no_skew import NO_SKEW
 from trimtab_common.kubernetes.watch import WatchEvent
 from trimtab_controller.commands.plan import plan
 
@@ -196,7 +197,7 @@ def test_a_failure_between_ticks_is_logged_and_left_to_the_next_tick(world, cont
 def test_plan_warns_about_an_llm_whose_pods_cut_streams(world, capsys):
     (world.policies / "plain.yaml").unlink()
     world.write_chat_policy(signals={"preset": "vllm"})
-    plan(world.settings(), as_json=True, clock=world.clock)
+    plan(world.settings(), as_json=True, clock=world.clock, skew=NO_SKEW)
     printed = capsys.readouterr()
     warnings = [text for text in json.loads(printed.out)["warnings"] if "Deployment/chat" in text]
     assert len(warnings) == 3

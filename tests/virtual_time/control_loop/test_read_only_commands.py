@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from lab.no_skew import NO_SKEW
 from trimtab_controller.app import build
 from trimtab_controller.commands.plan import plan
 from trimtab_controller.commands.status import status
@@ -33,13 +34,13 @@ def _pending_change_is_not_written(world, controller):
 
 
 def test_plan_prints_the_change_with_its_reason_as_text_and_as_json(world, capsys):
-    assert plan(world.settings(), as_json=False, clock=world.clock) == 0
+    assert plan(world.settings(), as_json=False, clock=world.clock, skew=NO_SKEW) == 0
     printed = capsys.readouterr()
     assert printed.err == ""
     assert "10 -> 11" in printed.out
     assert "below the policy's floor 11" in printed.out
 
-    assert plan(world.settings(), as_json=True, clock=world.clock) == 0
+    assert plan(world.settings(), as_json=True, clock=world.clock, skew=NO_SKEW) == 0
     changes = {one["policy"]: one["changes"] for one in json.loads(capsys.readouterr().out)["plans"]}
     (change,) = changes[world.chat]
     assert (change["field"], change["before"], change["after"]) == ("maxReplicas", 10, 11)
@@ -49,7 +50,7 @@ def test_plan_prints_the_change_with_its_reason_as_text_and_as_json(world, capsy
 @pytest.mark.slow
 def test_dry_run_logs_its_decision_as_not_applied(world, controller):
     controller.clear_log()
-    with build(world.settings(), dry_run=True, clock=world.clock) as app:
+    with build(world.settings(), dry_run=True, clock=world.clock, skew=NO_SKEW) as app:
         assert app.once(app.store.policies).result == "ok"
     (decision,) = [line for line in controller.lines("decision") if line["policy"] == world.chat]
     assert decision["applied"] is False
@@ -57,13 +58,13 @@ def test_dry_run_logs_its_decision_as_not_applied(world, controller):
 
 @pytest.mark.slow
 def test_status_prints_what_is_in_force_as_text_and_as_json(world, capsys):
-    assert status(world.settings(), as_json=False, watch_seconds=None, clock=world.clock) == 0
+    assert status(world.settings(), as_json=False, watch_seconds=None, clock=world.clock, skew=NO_SKEW) == 0
     printed = capsys.readouterr()
     assert printed.err == ""
     assert world.chat in printed.out
     assert "3-10 replicas, now 3" in printed.out
 
-    assert status(world.settings(), as_json=True, watch_seconds=None, clock=world.clock) == 0
+    assert status(world.settings(), as_json=True, watch_seconds=None, clock=world.clock, skew=NO_SKEW) == 0
     state = {one["policy"]: one for one in json.loads(capsys.readouterr().out)["policies"]}
     assert state[world.chat]["limit"] == 15
     assert state[world.chat]["hpa"]["min_replicas"] == 3
@@ -74,6 +75,6 @@ def test_status_prints_what_is_in_force_as_text_and_as_json(world, capsys):
 def test_plan_and_status_create_no_journal(world, tmp_path):
     journal = tmp_path / "unused-journal"
     settings = world.settings(journal=str(journal))
-    assert plan(settings, as_json=False, clock=world.clock) == 0
-    assert status(settings, as_json=False, watch_seconds=None, clock=world.clock) == 0
+    assert plan(settings, as_json=False, clock=world.clock, skew=NO_SKEW) == 0
+    assert status(settings, as_json=False, watch_seconds=None, clock=world.clock, skew=NO_SKEW) == 0
     assert not journal.exists()

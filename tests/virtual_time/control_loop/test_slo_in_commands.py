@@ -2,6 +2,7 @@
 
 from virtual_world import GAUGES
 
+from lab.no_skew import NO_SKEW
 from trimtab_controller.commands.explain import explain
 from trimtab_controller.commands.plan import plan
 from trimtab_controller.commands.status import status
@@ -17,9 +18,9 @@ def test_every_command_names_the_violated_objective_and_no_default_latency(world
     world.start_controller(journal=journal)
     settings = world.settings(journal=journal)
     commands = {
-        "status": lambda: status(settings, as_json=False, watch_seconds=None, clock=world.clock),
+        "status": lambda: status(settings, as_json=False, watch_seconds=None, clock=world.clock, skew=NO_SKEW),
         "explain": lambda: explain(settings, "chat", at=None, as_json=False, now=world.clock.now()),
-        "plan": lambda: plan(settings, as_json=False, clock=world.clock),
+        "plan": lambda: plan(settings, as_json=False, clock=world.clock, skew=NO_SKEW),
     }
     printed = {}
     for name, command in commands.items():

@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from lab.no_skew import NO_SKEW
 from trimtab_controller.commands.status import status
 
 
@@ -23,7 +24,7 @@ def show(world, capsys):
         outputs = []
         for as_json in (False, True):
             capsys.readouterr()
-            assert status(world.settings(), as_json=as_json, watch_seconds=None, clock=world.clock) == 0
+            assert status(world.settings(), as_json=as_json, watch_seconds=None, clock=world.clock, skew=NO_SKEW) == 0
             outputs.append(capsys.readouterr().out)
         return outputs[0], json.loads(outputs[1])["policies"][0]["traffic_share"]
 

@@ -5,6 +5,7 @@ import json
 import pytest
 from test_bullmq_demand import controller, holds, replicas  # noqa: F401 - a fixture
 
+from lab.no_skew import NO_SKEW
 from trimtab_controller.commands.explain_text import Style, format_explanation
 from trimtab_controller.commands.plan import plan
 
@@ -61,7 +62,7 @@ def test_the_reports_show_a_late_backlog_and_its_calculation(world, start, tmp_p
     assert "tasks/s (measured)" in explained
     assert "requests/s" not in explained
 
-    assert plan(world.settings(), as_json=False, clock=world.clock) == 0
+    assert plan(world.settings(), as_json=False, clock=world.clock, skew=NO_SKEW) == 0
     printed = capsys.readouterr().out
     assert "  backlog: 120 waiting" in printed
     assert "  demand: " in printed

@@ -13,6 +13,7 @@ from trimtab_controller.commands.plan import plan
 from trimtab_controller.observe.admission import KEY_TTL_SECONDS
 from trimtab_controller.observe.prometheus.client import PrometheusServer
 from trimtab_controller.observe.redis import read_redis
+from trimtab_controller.observe.skew_reader import MEASURED_SKEW
 
 SKEWS = pytest.mark.parametrize(("seconds", "words"), [(400, "400 s ahead of"), (-150, "150 s behind")])
 
@@ -20,7 +21,6 @@ SKEWS = pytest.mark.parametrize(("seconds", "words"), [(400, "400 s ahead of"), 
 def set_controllers_clock_ahead(world, monkeypatch, seconds):
     """Step the clock, except for Prometheus. It must not scrape afterwards, as samples would get the new time."""
     world.scraper.is_running = False
-    world.clock.is_simulated = False
     world.clock.step_wall_clock(seconds)
     monkeypatch.setattr(PrometheusServer, "current_time", lambda *_: world.clock.time() - seconds)
 
@@ -37,7 +37,7 @@ def test_plan_names_the_clock_as_the_only_problem(world, monkeypatch, capsys, se
 @SKEWS
 def test_the_log_and_the_dashboard_warn_while_metrics_stay_fresh(world, monkeypatch, seconds, words):
     set_controllers_clock_ahead(world, monkeypatch, seconds)
-    controller = world.start_controller()
+    controller = world.start_controller(MEASURED_SKEW)
     assert [words in line["message"] for line in controller.lines("problem")] == [True]
     (dependency,) = controller.app.metrics.history.service(world.plain, world.clock.time())["dependencies"]
     assert (words in dependency["error"], dependency["is_down"]) == (True, False)
@@ -62,7 +62,7 @@ def test_a_prometheus_that_is_down_is_not_asked_for_its_time(world, monkeypatch)
 @pytest.mark.parametrize("between_ticks", [False, True])
 def test_a_pod_of_a_node_whose_clock_is_ahead_is_not_ready_in_the_future(world, monkeypatch, between_ticks):
     set_controllers_clock_ahead(world, monkeypatch, 0)
-    controller = world.start_controller()
+    controller = world.start_controller(MEASURED_SKEW)
     observer = controller.app.loop.observer
     (policy,) = (policy for policy in controller.app.store.policies if policy.key == world.chat)
     now = world.clock.time()

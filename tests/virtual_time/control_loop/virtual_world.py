@@ -17,6 +17,7 @@ from lab.cluster.emulator.faults import Faults
 from lab.cluster.emulator.server import Router, Server
 from lab.cluster.emulator.store import Store
 from lab.mocks.proxy import DropReplies, FaultProxy, Hang, Refuse
+from lab.no_skew import NO_SKEW
 from trimtab_common.settings import Settings
 
 START = 1_750_000_000.0
@@ -136,10 +137,10 @@ class World:
         """Return a link that stands in for a policy's own Prometheus."""
         return self._link(self._prometheus_port)
 
-    def start_controller(self, **overrides):
+    def start_controller(self, skew=NO_SKEW, **overrides):
         """Start a controller at the next whole interval, and run its first tick."""
         self.clock.advance(self.next_tick_at() - self.clock.monotonic())
-        controller = Controller(self.settings(**overrides), self.clock, self.log)
+        controller = Controller(self.settings(**overrides), self.clock, self.log, skew)
         self._stack.callback(controller.stop)
         self.clock.advance(IDLE_OFFSET)
         return controller

@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 import pytest
 from support.scripted_api import STALLS, Answer
 
+from lab.no_skew import NO_SKEW
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import TimedOut
 from trimtab_common.policy.schema import LoadPolicy
@@ -84,7 +85,7 @@ def test_a_stalled_prometheus_costs_two_timeouts_in_the_first_tick_and_one_in_ea
     policy = LoadPolicy(
         apiVersion="trimtab/v1", kind="LoadPolicy", metadata={"name": "svc", "namespace": "models"}, spec=spec
     )
-    with closing(MetricsReader(settings, clock)) as reader:
+    with closing(MetricsReader(settings, clock, NO_SKEW)) as reader:
         for timeouts in (2, 3, 4):
             problems = reader.read([policy], AT, Deadline.after(1000, clock)).problems
             assert problems == [f"Prometheus: {api.url}: no answer within {TIMEOUT_SECONDS} s"]

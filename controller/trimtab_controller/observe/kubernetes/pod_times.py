@@ -39,15 +39,14 @@ class _Listing:
 class PodTimes:
     """The translator of all policies' pod timestamps, which remembers each policy's previous read."""
 
-    def __init__(self, *, is_enabled: bool = True) -> None:
-        self._is_enabled = is_enabled
+    def __init__(self) -> None:
         self._listings: dict[str, _Listing] = {}
         self._last_offset_seconds = 0.0
         """The last measured offset. Pods share it where it fits, so that they keep their order."""
 
     def translate(self, policy: str, view: KubeView, at: float) -> KubeView:
         """Return a view that was read at Unix time `at`, with its pods' timestamps on the controller's clock."""
-        if not self._is_enabled or not isinstance(view.pods, Known):
+        if not isinstance(view.pods, Known):
             return view
         before = self._listings.get(policy, _Listing())
         selector = view.workload_selector if view.selected else ""

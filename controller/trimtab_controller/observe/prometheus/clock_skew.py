@@ -38,7 +38,7 @@ class ClockSkew:
         clock = self._server.clock
         origin = clock.time() - clock.monotonic()
         is_due = clock.monotonic() >= self._next_check_at or abs(origin - self._wall_clock_origin) > JITTER_SECONDS
-        if clock.is_simulated or not is_due or deadline.expired():
+        if not is_due or deadline.expired():
             return False
         self._next_check_at = clock.monotonic() + CHECK_INTERVAL_SECONDS
         self._wall_clock_origin = origin

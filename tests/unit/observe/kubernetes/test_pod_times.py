@@ -108,11 +108,6 @@ def test_a_failed_read_does_not_make_pods_new():
     assert read(times, AT, OLD) == (OLD,)
 
 
-def test_nothing_is_translated_for_a_simulated_clock():
-    seen = view(pod("a", AT + 150.0))
-    assert PodTimes(is_enabled=False).translate("models/m", seen, AT) is seen
-
-
 def test_a_removed_policy_is_forgotten(times):
     times.retain_only(())
     assert read(times, AT, OLD) == (OLD,)

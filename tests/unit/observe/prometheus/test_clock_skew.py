@@ -34,7 +34,6 @@ class Server:
 
 @pytest.fixture
 def server(clock):
-    clock.is_simulated = False
     return Server(clock)
 
 
@@ -90,11 +89,6 @@ def test_a_query_that_hangs_keeps_the_correction_and_half_of_the_time(skew, serv
 def test_a_tick_without_time_leaves_the_check_to_the_next(skew, server, clock):
     assert not skew.update(Deadline.after(0.0, clock))
     assert check(skew, server, 150.0, after_seconds=15.0)
-
-
-def test_a_simulated_clock_is_not_compared(skew, server, clock):
-    clock.is_simulated = True
-    assert not check(skew, server, 150.0)
 
 
 def test_a_target_that_was_never_scraped_keeps_its_timestamp_of_zero(skew, server):
