@@ -15,7 +15,7 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings, Url
 from trimtab_controller.clients.redis import connect
-from trimtab_controller.observe.plain_list import BacklogReader
+from trimtab_controller.observe.backlog import BacklogReader
 
 MAX_TICK_MILLISECONDS = 10.0
 TICKS = 9

@@ -46,9 +46,9 @@ from trimtab_controller.limiter.redis import LimitWriter, read_counters
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.tick import TickReport
+from trimtab_controller.observe.backlog import BacklogReader
 from trimtab_controller.observe.bullmq import BullMqReader
 from trimtab_controller.observe.observer import Observer
-from trimtab_controller.observe.plain_list import BacklogReader
 from trimtab_controller.observe.queues import inspect_queues
 from trimtab_controller.observe.redis import policies_with_waiting_requests
 from trimtab_controller.observe.skew_reader import MEASURED_SKEW, SkewReader

@@ -12,7 +12,7 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings
 from trimtab_controller.clients.redis import connect
-from trimtab_controller.observe.plain_list import BacklogReader
+from trimtab_controller.observe.backlog import BacklogReader
 
 START = 1_800_000_000.0
 TICK_SECONDS = 15.0

@@ -1,5 +1,6 @@
-"""What Redis alone shows of the tasks that a policy names as its `backlog`."""
+"""What a broker shows of the tasks that a policy names as its `backlog`, and of their workers."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 
@@ -10,6 +11,7 @@ class BacklogFlow:
     A task that has come and gone in between is in neither count, so both flows are exact only if a listed task stayed.
 
     Args:
+        seconds: 0 if the broker has repeated its previous figures.
         before: the tasks that were listed or prefetched then.
         still_listed: those of them that are still listed.
         still_prefetched: those of them that are prefetched now.
@@ -33,7 +35,7 @@ class BacklogFlow:
 
 @dataclass(frozen=True, slots=True)
 class BacklogView:
-    """The sum over all the queues of a `backlog`.
+    """The sum over all the queues of a `backlog`. It states facts, and says which the broker does not show.
 
     Args:
         listed: the tasks that any worker could take now: those in the lists, and those that are due elsewhere.
@@ -44,8 +46,16 @@ class BacklogView:
         why_only_length: why the tasks cannot be followed through the list; empty if they can.
         oldest_wait_seconds: how long the oldest waiting task has waited at least; None if that is unknown.
         was_touched: whether a task may have come or gone since the previous reading; None if that is unknown.
-        reporting_workers: if `running` is the sum of Celery's heartbeats, how many ready pods have sent one. The sum is
-            complete only if all have. None if `running` does not depend on the workers' reports.
+        max_wait_seconds: how long it has waited at most; None if that is unknown, or if waiting tasks may be hidden.
+        unseen_queues: the names of the queues of which this process has never seen a task, a worker or a declaration.
+        stranded: the tasks that a worker took, and that no running worker holds. They do not count as waiting.
+        awaiting_worker: the tasks that do not wait, and that only a running worker can return to the queue.
+        is_scheduled_in_workers: whether running workers hold the scheduled tasks in their memory.
+        running_includes_prefetched: whether the broker counts both alike, so that `prefetched` is 0.
+        hides_running_tasks: whether this kind of queue never shows all running tasks.
+        why_running_unknown: why `running` is missing or incomplete, although this kind of queue can show it.
+        consuming_since: by instance, since when it takes tasks; None if the broker does not show which do.
+        busy_instances: the instances that may run a task; None if the workers do not report that.
     """
 
     listed: int
@@ -56,7 +66,16 @@ class BacklogView:
     why_only_length: str = ""
     oldest_wait_seconds: float | None = None
     was_touched: bool | None = None
-    reporting_workers: int | None = None
+    max_wait_seconds: float | None = None
+    unseen_queues: tuple[str, ...] = ()
+    stranded: int = 0
+    awaiting_worker: int = 0
+    is_scheduled_in_workers: bool = False
+    running_includes_prefetched: bool = False
+    hides_running_tasks: bool = False
+    why_running_unknown: str = ""
+    consuming_since: Mapping[str, float] | None = None
+    busy_instances: tuple[str, ...] | None = None
 
     @property
     def waiting(self) -> int:

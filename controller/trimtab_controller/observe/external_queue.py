@@ -21,6 +21,7 @@ from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Attempts, Known, NotAsked, QueueView, Reading, Unknown, known
 from trimtab_controller.model.state import read_only
+from trimtab_controller.model.worker_reports import WorkerReports
 
 
 class ExternalQueue(NamedTuple):
@@ -29,7 +30,7 @@ class ExternalQueue(NamedTuple):
     Args:
         paused_jobs: the jobs that wait in a paused queue, which `jobs` leaves out; None unless it is paused.
         backlog: the details of a `backlog` that could be read.
-        heartbeats: the running tasks that each worker of the broker has reported; None if none were listened for.
+        workers: what its broker shows of the workers.
         warnings: what limits the reading without being a failure, by subject.
     """
 
@@ -38,7 +39,7 @@ class ExternalQueue(NamedTuple):
     problem: Problem | None = None
     paused_jobs: int | None = None
     backlog: BacklogView | None = None
-    heartbeats: Mapping[str, int] | None = None
+    workers: WorkerReports = WorkerReports()
     warnings: Mapping[str, str] = read_only({})
 
     def added_to(self, own: Reading[QueueView]) -> Reading[QueueView]:

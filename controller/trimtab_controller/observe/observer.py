@@ -1,5 +1,6 @@
 """The per-tick snapshot, read from Prometheus, Kubernetes and Redis in parallel so that each can fail alone."""
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -36,6 +37,8 @@ from trimtab_controller.model.snapshot import (
 from trimtab_controller.model.state import read_only, retain_only
 from trimtab_controller.model.traffic import Traffic
 from trimtab_controller.observe.attribution import attribute_problems
+from trimtab_controller.observe.backlog import BacklogReader
+from trimtab_controller.observe.backlog.census import WorkerCensus
 from trimtab_controller.observe.bullmq import BullMqReader
 from trimtab_controller.observe.diagnosis.instance_warnings import (
     describe_unread_services,
@@ -69,7 +72,6 @@ from trimtab_controller.observe.kubernetes.roster import (
 )
 from trimtab_controller.observe.kubernetes.view import KubeView
 from trimtab_controller.observe.metrics_reader import MetricsReader, MetricsResult, failed_metrics
-from trimtab_controller.observe.plain_list import BacklogReader, with_running_tasks
 from trimtab_controller.observe.prometheus.client import SYSTEM as PROMETHEUS
 from trimtab_controller.observe.prometheus.fleet_quantiles import valid_fleet_quantiles
 from trimtab_controller.observe.prometheus.optional_signals import fresh_optional_signals
@@ -113,6 +115,7 @@ class Observer:
         self._redis = redis
         self._bullmq = BullMqReader(settings, redis, clock)
         self._backlogs = BacklogReader(settings, redis, clock)
+        self._censuses = defaultdict[str, WorkerCensus](WorkerCensus)
         self._external_queues = (self._bullmq, self._backlogs)
         self.membership = Membership()
         self._pod_times = skew.track_pods()
@@ -182,7 +185,7 @@ class Observer:
             )
             backlog_warnings = None
             if backlog := backlogs.get(key):
-                services[key] = _with_backlog(services[key], backlog)
+                services[key] = _with_backlog(services[key], backlog, self._censuses[key])
                 backlog_warnings = backlog.warnings
             expected |= expected_problems(policy, own_metrics, services[key].ready_pods)
             self.metric_warnings.update(
@@ -215,6 +218,7 @@ class Observer:
         self.membership.retain_only(kept)
         self._pod_times.retain_only(kept)
         self._unavailable.retain_only(kept)
+        retain_only(kept, self._censuses)
         retain_only({*kept, *(key.partition("/")[0] for key in kept)}, self.notices)
         self.metric_warnings.retain_only(kept)
 
@@ -380,13 +384,17 @@ def _add_external_queues(views: dict[str, RedisView], queues: Mapping[str, Exter
     return [queue.problem for queue in queues.values() if queue.problem is not None]
 
 
-def _with_backlog(service: ServiceSnapshot, queue: ExternalQueue) -> ServiceSnapshot:
-    """Add the reading of a policy's `backlog` to its snapshot."""
-    view = queue.backlog
-    if view is None:
+def _with_backlog(service: ServiceSnapshot, queue: ExternalQueue, census: WorkerCensus) -> ServiceSnapshot:
+    """Add the reading of a policy's `backlog` to its snapshot. Tasks that turn out not to wait leave its queue."""
+    if queue.backlog is None:
         return replace(service, backlog=queue.jobs if isinstance(queue.jobs, Unknown) else NotAsked())
-    if queue.heartbeats is not None:
-        view = with_running_tasks(view, queue.heartbeats, service.instances)
+    if not service.instances_complete:
+        return replace(service, backlog=Known(queue.backlog))
+    view = census.complete(queue.backlog, service.instances, queue.workers, service.at)
+    if (jobs := known(service.queue)) is not None:
+        not_waiting = queue.backlog.waiting - view.waiting
+        jobs = replace(jobs, depth=jobs.depth - not_waiting, in_list=jobs.in_list - not_waiting)
+        service = replace(service, queue=Known(jobs))
     return replace(service, backlog=Known(view))
 
 

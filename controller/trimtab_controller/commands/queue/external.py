@@ -15,9 +15,9 @@ from trimtab_common.settings import Settings
 from trimtab_controller.clients.bullmq import output_of
 from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.snapshot import known
+from trimtab_controller.observe.backlog import BacklogReader
 from trimtab_controller.observe.bullmq import BullMqReader
 from trimtab_controller.observe.external_queue import ExternalQueue, ExternalQueueReader
-from trimtab_controller.observe.plain_list import BacklogReader
 
 BULLMQ = "BullMQ"
 BACKLOG = "backlog"

@@ -9,8 +9,8 @@ from typing import Any
 import redis as redis_py
 
 from trimtab_common.errors import DependencyError
-from trimtab_controller.observe.plain_list.broker import Broker, as_text, open_connection, send
-from trimtab_controller.observe.plain_list.keys import FRAMEWORKS, PLAIN, QueueKeys, build_keys, recognize
+from trimtab_controller.observe.backlog.redis.broker import Broker, as_text, open_connection, send
+from trimtab_controller.observe.backlog.redis.keys import FRAMEWORKS, PLAIN, QueueKeys, build_keys, recognize
 
 MAX_DATABASES = 16
 SCAN_PAGES = 4

@@ -7,7 +7,7 @@ from support.backlog_reading import HEARTBEATS, START, URGENT, celery_task, hear
 
 from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.snapshot import Instance
-from trimtab_controller.observe.plain_list import heartbeats, with_running_tasks
+from trimtab_controller.observe.backlog.redis import heartbeats, with_running_tasks
 
 
 @pytest.mark.parametrize("key", ["celery", URGENT])

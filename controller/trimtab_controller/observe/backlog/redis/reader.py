@@ -13,13 +13,14 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.settings import Settings
 from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.snapshot import Known, QueueView
+from trimtab_controller.model.worker_reports import WorkerReports
+from trimtab_controller.observe.backlog.redis.broker import Broker
+from trimtab_controller.observe.backlog.redis.follower import BacklogFollower, Read, Tally, UnreadableListError
+from trimtab_controller.observe.backlog.redis.heartbeats import HeartbeatListener
+from trimtab_controller.observe.backlog.redis.keys import QueueKeys, describe_acl, keys_of
+from trimtab_controller.observe.backlog.redis.likely_key import find_likely_key
+from trimtab_controller.observe.backlog.redis.touches import TouchWatcher
 from trimtab_controller.observe.external_queue import ExternalQueue, ExternalQueueReader
-from trimtab_controller.observe.plain_list.broker import Broker
-from trimtab_controller.observe.plain_list.follower import BacklogFollower, Read, Tally, UnreadableListError
-from trimtab_controller.observe.plain_list.heartbeats import HeartbeatListener
-from trimtab_controller.observe.plain_list.keys import QueueKeys, describe_acl, keys_of
-from trimtab_controller.observe.plain_list.likely_key import find_likely_key
-from trimtab_controller.observe.plain_list.touches import TouchWatcher
 
 SEARCH_SECONDS = 300.0
 """How often one queue that has never had a task is looked for elsewhere. Shorter advises sooner, at Redis' cost."""
@@ -63,7 +64,7 @@ class _Observation:
         return ExternalQueue(
             Known(QueueView(view.waiting, 0, in_list=view.waiting)),
             backlog=view,
-            heartbeats=heartbeats,
+            workers=WorkerReports(heartbeats),
             warnings={subject: text for subject, text in warnings.items() if text},
         )
 

@@ -8,8 +8,8 @@ import pytest
 from support.backlog_reading import START, URGENT, backlog_policy, celery_task, delay, ids, prefetch
 
 from trimtab_controller.model.backlog import BacklogFlow
-from trimtab_controller.observe.plain_list.broker import Broker
-from trimtab_controller.observe.plain_list.keys import build_keys, describe_acl
+from trimtab_controller.observe.backlog.redis.broker import Broker
+from trimtab_controller.observe.backlog.redis.keys import build_keys, describe_acl
 
 
 @pytest.mark.parametrize(("push", "pop"), [("lpush", "rpop"), ("rpush", "lpop")])

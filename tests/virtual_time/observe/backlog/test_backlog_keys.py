@@ -7,7 +7,7 @@ from pydantic import ValidationError
 from support.backlog_reading import START, URGENT, backlog_policy, celery_task, delay, ids, prefetch
 
 from trimtab_controller.model.snapshot import Known, QueueView, Unknown
-from trimtab_controller.observe.plain_list import follower
+from trimtab_controller.observe.backlog.redis import follower
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import Any
 import redis as redis_py
 
 from trimtab_controller.clients.redis import translate_redis_error
-from trimtab_controller.observe.plain_list.broker import Broker, is_refusal, open_connection, send
+from trimtab_controller.observe.backlog.redis.broker import Broker, is_refusal, open_connection, send
 
 
 class TouchWatcher:

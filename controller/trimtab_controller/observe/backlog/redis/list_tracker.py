@@ -9,8 +9,8 @@ from itertools import batched
 from math import inf
 from typing import Any
 
-from trimtab_controller.observe.plain_list.broker import SCRIPT, Command, as_text, read_script
-from trimtab_controller.observe.plain_list.waiting import Waiting, WaitTracker
+from trimtab_controller.observe.backlog.redis.broker import SCRIPT, Command, as_text, read_script
+from trimtab_controller.observe.backlog.waiting import Waiting, WaitTracker
 
 FOLLOW_LIST = read_script("follow_list")
 GONE = -1

@@ -11,11 +11,11 @@ from typing import Any
 
 from trimtab_common.errors import DependencyError
 from trimtab_controller.model.backlog import BacklogFlow, BacklogView
-from trimtab_controller.observe.plain_list.broker import SCRIPT, Broker, Command
-from trimtab_controller.observe.plain_list.due_times import LIST_DUE_TIMES, HashTracker, is_due
-from trimtab_controller.observe.plain_list.keys import PLAIN, QueueKeys
-from trimtab_controller.observe.plain_list.list_tracker import ListTracker
-from trimtab_controller.observe.plain_list.waiting import Waiting, WaitTracker
+from trimtab_controller.observe.backlog.redis.broker import SCRIPT, Broker, Command
+from trimtab_controller.observe.backlog.redis.due_times import LIST_DUE_TIMES, HashTracker, is_due
+from trimtab_controller.observe.backlog.redis.keys import PLAIN, QueueKeys
+from trimtab_controller.observe.backlog.redis.list_tracker import ListTracker
+from trimtab_controller.observe.backlog.waiting import Waiting, WaitTracker
 
 LISTS_BUDGET_BYTES = 2_000_000
 """What one reading may spend on following all lists. More follows faster queues, but blocks Redis for longer."""

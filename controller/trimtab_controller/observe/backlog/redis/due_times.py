@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 from math import ceil
 from typing import Any
 
-from trimtab_controller.observe.plain_list.broker import SCRIPT, Command, as_text, read_script
-from trimtab_controller.observe.plain_list.waiting import Waiting, WaitTracker
+from trimtab_controller.observe.backlog.redis.broker import SCRIPT, Command, as_text, read_script
+from trimtab_controller.observe.backlog.waiting import Waiting, WaitTracker
 
 HASH_DUE_TIMES = read_script("due_time", "hash_due_times")
 LIST_DUE_TIMES = read_script("due_time", "list_due_times")
