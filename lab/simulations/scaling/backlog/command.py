@@ -1,6 +1,6 @@
 """Judge the autoscaler on the workers of a Redis list. Late tasks and hours are relative to KEDA's default."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import fmean, geometric_mean
 from typing import NamedTuple
@@ -9,7 +9,7 @@ from lab.simulations.report import Report
 from lab.simulations.runner import CONTROLLER_PATH, is_single_scene, make_parser, run_all, select_seeds
 from lab.simulations.scaling.backlog.player import SCALERS, Run, play
 from lab.simulations.scaling.backlog.scalers import HpaInputs, Trimtab
-from lab.simulations.scaling.backlog.scenes import draw_scene
+from lab.simulations.scaling.backlog.scenes import BacklogScene, draw_plain_scene, draw_scene
 from lab.simulations.scaling.backlog.workers import WorkerFleet
 
 BASELINE = "keda"
@@ -40,14 +40,16 @@ def main(argv: list[str]) -> int:
     parser = make_parser("scaling-backlog", __doc__, range(28))
     parser.add_argument("--scalers", nargs="+", choices=SCALERS, default=["trimtab"], help=f"beside {BASELINE}")
     parser.add_argument("--by-trait", action="store_true", help="add rows for each load, broker and kind of target")
+    parser.add_argument("--plain", action="store_true", help="no late acknowledgement, model load or lone batch")
     options = parser.parse_args(argv)
+    draw = draw_plain_scene if options.plain else draw_scene
     if is_single_scene(options):
-        _trace(options.first)
+        _trace(draw(options.first))
         return 0
     report = Report(f"backlog scenes, with {CONTROLLER_PATH}")
     scalers = list(dict.fromkeys((*options.scalers, BASELINE)))
     outcomes = []
-    for outcome in run_all(partial(_play_all, scalers=scalers), select_seeds(options), options):
+    for outcome in run_all(partial(_play_all, draw=draw, scalers=scalers), select_seeds(options), options):
         print(outcome.describe(), flush=True)
         outcomes.append(outcome)
     traits = sorted({trait for each in outcomes for trait in enumerate(each.labels)}) if options.by_trait else []
@@ -60,13 +62,12 @@ def main(argv: list[str]) -> int:
     return report.finish()
 
 
-def _play_all(seed: int, scalers: Sequence[str]) -> Outcome:
-    scene = draw_scene(seed)
+def _play_all(seed: int, draw: Callable[[int], BacklogScene], scalers: Sequence[str]) -> Outcome:
+    scene = draw(seed)
     return Outcome(seed, scene.labels, {name: SCALERS[name](scene) for name in scalers})
 
 
-def _trace(seed: int) -> None:
-    scene = draw_scene(seed)
+def _trace(scene: BacklogScene) -> None:
     trimtab = Trimtab(scene)
     print(*scene.labels, f"target {scene.target_seconds} s", f"startup {scene.startup_seconds:.0f} s", sep=", ")
 

@@ -17,6 +17,13 @@ from trimtab_controller.model.sample import Absent, Fresh, Sample
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, Instance, Known, QueueView, ScaleView, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 
+try:
+    from lab.simulations.scaling.backlog.census import SimulatedCensus
+except ModuleNotFoundError:  # `--release e33abd55`, whose observer passes a reading on as it is
+    HAS_CENSUS = False
+else:
+    HAS_CENSUS = True
+
 WINDOW_SECONDS = 60.0
 SAMPLE_AGE_SECONDS = SYNC_SECONDS / 2.0
 """The mean age of a scrape."""
@@ -59,6 +66,7 @@ class Trimtab:
         self._hpa = HpaSpec("Deployment", "m", scene.first_replicas, scene.max_replicas, ())
         self._state = PolicyState()
         self._backlog: BacklogView | None = None
+        self._census = SimulatedCensus() if HAS_CENSUS else None
         self.plan: Plan | None = None
 
     def __call__(self, fleet: WorkerFleet) -> HpaInputs:
@@ -71,13 +79,17 @@ class Trimtab:
     def _observe(self, fleet: WorkerFleet) -> ServiceSnapshot:
         backlog = self._backlog = fleet.read_backlog(self._backlog, SYNC_SECONDS)
         if self._is_length_only:
-            backlog = replace(backlog, flow=None, why_only_length="its items are equal")
+            backlog = replace(backlog, flow=None, oldest_wait_seconds=None, why_only_length="its items are equal")
+        instances = [self._observe_worker(worker, fleet.now) for worker in fleet.workers]
+        instances += [Instance(worker.name, None, {}, ready=False, terminating=True) for worker in fleet.stopping]
+        if self._census is not None:
+            backlog = self._census.complete(backlog, instances, fleet)
         replicas = len(fleet.workers)
         hpa = HpaView(self._hpa, "m", current_replicas=replicas, desired_replicas=replicas, adopted=True, created=True)
         return ServiceSnapshot(
             self._policy.key,
             fleet.now,
-            tuple(self._observe_worker(worker, fleet.now) for worker in fleet.workers),
+            tuple(instances),
             hpa=Known(hpa),
             scale=Known(ScaleView(replicas, replicas)),
             queue=Known(QueueView(backlog.waiting, 0, in_list=backlog.waiting)),
@@ -115,7 +127,7 @@ def _write_policy(scene: BacklogScene, *, has_metrics: bool) -> LoadPolicy:
 
 def _query_metrics(worker: Worker, at: float) -> dict[Signal, Sample]:
     """Return a worker's samples at the time of its last scrape. A rate needs two scrapes."""
-    if at - worker.ready_at < SYNC_SECONDS:
+    if at - worker.consumes_at < SYNC_SECONDS:
         return dict.fromkeys((Signal.RATE, Signal.LATENCY, Signal.IN_FLIGHT), Absent("no series answered"))
     worker.tasks = [task for task in worker.tasks if task[1] > at - WINDOW_SECONDS]
     durations = [end - start for start, end in worker.tasks if end <= at]

@@ -1,8 +1,9 @@
 """Draw the workers and the tasks of a backlog scene from its seed."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
+from itertools import pairwise
 from math import ceil, pi, sin
 from random import Random
 
@@ -24,6 +25,8 @@ DEPENDENCY_SHARE = 0.65
 """The share of the peak that a dependency passes."""
 SLOWER_FACTOR = 2.5
 BATCH_GAP_SECONDS = 5000.0
+TRAIT_SHARE = 0.5
+"""The share of the scenes that get each trait of real workers, among those that can have it."""
 
 
 class Load(StrEnum):
@@ -47,6 +50,9 @@ class BacklogScene:
         dependency_slots: the tasks that all replicas together can run at once; 0 without such a limit.
         arrivals: the time of each task, in order.
         durations: the seconds that each takes.
+        load_seconds: the time from a pod's readiness until it takes tasks.
+        late_multiplier: Celery's prefetch multiplier if it acknowledges a task at its end; otherwise 0.
+        has_one_batch: whether the first batch is also the last.
     """
 
     seed: int
@@ -60,21 +66,52 @@ class BacklogScene:
     dependency_slots: int
     arrivals: list[float]
     durations: list[float]
+    load_seconds: float = 0.0
+    late_multiplier: int = 0
+    has_one_batch: bool = False
 
     @property
     def prefetch(self) -> int:
         """The tasks that one replica holds beside those that it runs."""
-        return PREFETCH_BY_BROKER[self.broker] * self.threads
+        per_thread = self.late_multiplier - 1 if self.late_multiplier else PREFETCH_BY_BROKER[self.broker]
+        return per_thread * self.threads
 
     @property
     def labels(self) -> tuple[str, ...]:
         """The scene's value in each dimension."""
-        is_tight = self.target_seconds < 2.0 * self.startup_seconds
-        return (self.load.value, self.broker, f"target {'under' if is_tight else 'over'} two startups")
+        is_tight = self.target_seconds < 2.0 * (self.startup_seconds + self.load_seconds)
+        target = f"target {'under' if is_tight else 'over'} two startups"
+        traits = {
+            "loads a model": self.load_seconds,
+            "acks late": self.late_multiplier,
+            "one batch": self.has_one_batch,
+        }
+        return (self.load.value, self.broker, target, *(label for label, value in traits.items() if value))
 
 
 def draw_scene(seed: int) -> BacklogScene:
-    """Return a seed's scene. Any 28 consecutive seeds cross the load and the broker."""
+    """Return a seed's scene with some of the traits of real workers. Each trait has its own random stream."""
+    late, model, batch = (Random(f"{seed} {trait}") for trait in ("late", "model", "batch"))
+    scene = draw_plain_scene(seed)
+    if scene.broker == "celery" and late.random() < TRAIT_SHARE:
+        scene = replace(scene, late_multiplier=late.choice((1, PREFETCH_BY_BROKER["celery"])))
+    if model.random() < TRAIT_SHARE:
+        scene = replace(scene, load_seconds=model.uniform(30.0, 120.0))
+    if scene.load is Load.BATCH and batch.random() < TRAIT_SHARE:
+        scene = _without_later_batches(scene)
+    return scene
+
+
+def _without_later_batches(scene: BacklogScene) -> BacklogScene:
+    _, *later_times = sorted({at for at, next_at in pairwise(scene.arrivals) if at == next_at}) or [0.0]
+    kept = [number for number, at in enumerate(scene.arrivals) if at not in later_times]
+    arrivals = [scene.arrivals[number] for number in kept]
+    durations = [scene.durations[number] for number in kept]
+    return replace(scene, arrivals=arrivals, durations=durations, has_one_batch=True)
+
+
+def draw_plain_scene(seed: int) -> BacklogScene:
+    """Return a seed's scene without those traits. Any 28 consecutive seeds cross the load and the broker."""
     rng = Random(seed)
     load = list(Load)[seed % len(Load)]
     broker = list(PREFETCH_BY_BROKER)[seed // len(Load) % len(PREFETCH_BY_BROKER)]
