@@ -37,13 +37,18 @@ type ReadTraffic = Callable[[Sequence[LoadPolicy]], Mapping[str, Traffic | None]
 
 @dataclass(slots=True)
 class _Workload:
-    """The pods of one policy that have no cost from someone else. Both mappings are by pod name."""
+    """The pods of one policy that have no cost from someone else. Both mappings are by pod name.
+
+    Args:
+        busy_workers: the pods that may run a task of the backlog; None unless their broker shows that.
+    """
 
     policy: LoadPolicy
     fence: Fence
     endpoints: Mapping[str, Sequence[str | None]]
     costs: dict[str, int]
     is_shrinking: bool
+    busy_workers: Collection[str] | None = None
 
     def changes(self, traffic: Traffic | None) -> list[tuple[str, int]]:
         """Return the pods whose cost is outdated, with the new one, highest first."""
@@ -54,9 +59,11 @@ class _Workload:
         """Return the cost that a pod should have. Missing data lowers none."""
         if not self.is_shrinking:
             return 0
+        task_cost = RUNNING_COST if pod in (self.busy_workers or ()) else 0
         if traffic is None:
-            return self.costs[pod]
-        cost = max(_cost_of(traffic.on(endpoint)) for endpoint in self.endpoints[pod])
+            has_only_tasks = self.busy_workers is not None and self.policy.spec.routing is None
+            return task_cost if has_only_tasks else max(task_cost, self.costs[pod])
+        cost = max(task_cost, *(_cost_of(traffic.on(endpoint)) for endpoint in self.endpoints[pod]))
         return cost if traffic.is_complete else max(cost, self.costs[pod])
 
 
@@ -94,7 +101,7 @@ class DeletionCosts:
                 costs = {pod: previous.costs.get(pod, cost) for pod, cost in costs.items()}
             awaits_replica_set = any(costs.values()) and scale.status_replicas > scale.spec_replicas
             is_shrinking = awaits_replica_set or expects_scale_down(plan, hpa, scale.spec_replicas)
-            workload = _Workload(policy, fence, endpoints, costs, is_shrinking)
+            workload = _Workload(policy, fence, endpoints, costs, is_shrinking, _busy_workers(service))
             is_written = self._write(workload, workload.changes(traffic), deadline)
             if is_written and is_shrinking and traffic is not None:
                 self._followed[policy.key] = workload
@@ -150,15 +157,18 @@ class DeletionCosts:
             except NotFound:
                 del workload.costs[pod]
             except DependencyError as error:
-                self._report(namespace, error)
+                self._report(workload.policy, error)
                 return False
             else:
                 workload.costs[pod] = cost
                 self._outages[namespace].record_success(self._clock.monotonic())
         return True
 
-    def _report(self, namespace: str, error: DependencyError) -> None:
+    def _report(self, policy: LoadPolicy, error: DependencyError) -> None:
         """Warn about a failure, unless it repeats an earlier one."""
+        if isinstance(error, Denied) and policy.spec.backlog is not None and policy.spec.routing is None:
+            return  # a worker finishes its tasks when it stops, so the component is optional
+        namespace = policy.metadata.namespace
         if self._outages[namespace].record_failure(type(error).__name__, self._clock.monotonic()):
             remedy = f"; add the component deletion-cost ({DOCS}/operate.md)" if isinstance(error, Denied) else ""
             self._warn(f"a scale-down in {namespace} may remove busy pods before idle ones: {error.message}{remedy}")
@@ -174,6 +184,14 @@ def _own_pods(service: ServiceSnapshot) -> tuple[dict[str, list[str | None]], di
             endpoints.setdefault(instance.pod, []).append(instance.endpoint)
             costs[instance.pod] = instance.deletion_cost
     return endpoints, costs
+
+
+def _busy_workers(service: ServiceSnapshot) -> set[str] | None:
+    """Return the pods that may run a task of the backlog; None unless their broker shows that."""
+    backlog = known(service.backlog)
+    if backlog is None or backlog.busy_instances is None:
+        return None
+    return {each.pod for each in service.instances if each.pod and each.name in backlog.busy_instances}
 
 
 def _cost_of(work: EndpointTraffic) -> int:

@@ -7,6 +7,8 @@
 | 3 | 0.12 | the unit of the load, for TEI |
 | 4 | since 0.13 | |
 
+The state of a backlog had another layout in 0.14, which is recognised by its fields, as a rollback keeps the version.
+
 `migrate_document` changes the layout, and `migrate_state` the values, which needs the policy and the service.
 """
 
@@ -43,8 +45,9 @@ def migrate_document(text: str) -> str:
     document = from_json(text)
     with suppress(TypeError, KeyError, AttributeError, ArithmeticError):  # validation rejects what is left
         memory = document["memory"]
+        has_migrated_backlog = _migrate_backlog(memory)
         if "version" in memory:
-            return text
+            return json.dumps(document) if has_migrated_backlog else text
         memory["version"] = _infer_version(memory)
         memory["replicas"].pop("has_corrected_readings", None)
         _migrate_capacity(memory["replicas"])
@@ -67,6 +70,16 @@ def migrate_state(
         return state
     errors = build_view(policy, service, state).level.errors or 0.0
     return replace(state, version=STATE_VERSION, replicas=_convert_readings(state.replicas, factor, errors))
+
+
+def _migrate_backlog(memory: dict[str, Any]) -> bool:
+    """Convert the state that 0.14 kept for a backlog, and return whether there was one."""
+    backlog = memory.get("replicas", {}).get("backlog")
+    if not backlog or "lasting" not in backlog:
+        return False
+    backlog["lasting_size"] = backlog.pop("lasting")["replicas"]
+    backlog["sized_at"] = backlog["all_ready_at"] = memory["at"]
+    return True
 
 
 def _infer_version(memory: Mapping[str, Any]) -> int:

@@ -27,6 +27,8 @@ def backlog_report(reading: Reading[BacklogView]) -> dict[str, Any] | None:
         "scheduled": backlog.scheduled,
         "running": backlog.running,
         "oldest_wait_seconds": backlog.oldest_wait_seconds,
+        "max_wait_seconds": backlog.max_wait_seconds,
+        "stranded": backlog.stranded,
         "arriving_rps": arriving_rps,
         "leaving_rps": leaving_rps,
         "details": "; ".join(details),
@@ -50,7 +52,9 @@ def _describe_tasks(backlog: BacklogView) -> list[str]:
     if backlog.waiting and backlog.oldest_wait_seconds:
         parts.append(f"the oldest for at least {backlog.oldest_wait_seconds:.0f} s")
     if backlog.running is not None:
-        parts.append(f"{backlog.running:,} running")
+        parts.append(f"{backlog.running:,} running{' or prefetched' if backlog.running_includes_prefetched else ''}")
+    if backlog.stranded:
+        parts.append(f"{backlog.stranded:,} left by a worker that is gone")
     if backlog.scheduled:
         parts.append(f"{backlog.scheduled:,} not due yet")
     return parts

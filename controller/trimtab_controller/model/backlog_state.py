@@ -1,6 +1,7 @@
 """The state of the method that sizes workers by their backlog. Times are in seconds since the epoch."""
 
 from dataclasses import dataclass, field
+from math import ceil
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,11 +25,15 @@ class BacklogRates:
         speed: the tasks that were started, in seconds of one replica. It outlasts the backlog.
         arrivals: those of the current backlog.
         last_arrived: those of its latest tick, including a batch.
+        slots: the tasks that a full replica runs, or at least can; 0 if the broker has shown none.
+        running: the mean of the running tasks while none has waited; None until a full fleet has shown the slots.
     """
 
     speed: TaskCount = TaskCount()
     arrivals: TaskCount = TaskCount()
     last_arrived: float = 0.0
+    slots: float = 0.0
+    running: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,19 +61,11 @@ class GrowthState:
 
 
 @dataclass(frozen=True, slots=True)
-class LastingSize:
-    """The replicas that the arrivals need, without those for a backlog.
+class WorkerReserve:
+    """The replicas that stay after late tasks, and the time by which their error budget is earned back."""
 
-    Args:
-        changed_at: when they were last lowered, or too few.
-        patience_seconds: how long after that they are lowered again.
-        is_untested: whether they were lowered, and no backlog has followed.
-    """
-
-    replicas: int
-    changed_at: float
-    patience_seconds: float
-    is_untested: bool = False
+    replicas: int = 0
+    until: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,22 +73,31 @@ class BacklogState:
     """All that the method remembers.
 
     Args:
-        ready: the ready replicas in the last tick.
+        lasting_size: the replicas that the arrivals need, without those for a backlog, and not rounded.
+        sized_at: the last tick.
+        ready: the consuming replicas in that tick.
         asked_replicas: what its backlog asked for. The policy's `steps` may take several ticks to get there.
-        had_flow: whether its tasks could be followed through the list.
+        waiting: the tasks of that backlog; 0 if there was none.
         waiting_since: since when tasks have waited in every tick.
-        checkpoint: (time, waiting tasks) from which a list that shows only its length is judged.
         needs: the sliding-window maximum of the replicas that were needed, as (time, replicas) pairs.
         readable_since: since when the backlog and the fleet have been read without a gap.
+        all_ready_at: when no replica was last starting.
     """
 
-    lasting: LastingSize
+    lasting_size: float
+    sized_at: float
     growth: GrowthState
     ready: int
     asked_replicas: int = 0
-    had_flow: bool = False
+    waiting: int = 0
     rates: BacklogRates = BacklogRates()
     waiting_since: float | None = None
-    checkpoint: tuple[float, int] | None = None
     needs: tuple[tuple[float, float], ...] = ()
     readable_since: float | None = None
+    all_ready_at: float = 0.0
+    reserve: WorkerReserve = WorkerReserve()
+
+    @property
+    def lasting_replicas(self) -> int:
+        """Return the lasting size in whole replicas."""
+        return max(ceil(self.lasting_size), 1)

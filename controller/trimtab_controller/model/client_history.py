@@ -26,16 +26,20 @@ class BacklogHistory:
     """What earlier ticks have shown of a `backlog` and its workers.
 
     Args:
-        followed_since: the last tick whose waiting tasks were of unknown age.
         slots: the whole number of tasks that all replicas last ran at once; 0 until they have.
         full_share: the share of the recent ticks in which they ran that number, and hardly any task waited.
-        wait_seconds: the oldest task's wait; None if it is not known well enough to judge it.
+        wait_seconds: how long the oldest task has waited at least; None if that is unknown.
+        max_wait_seconds: how long at most; None if that is unknown.
+        seen_queues: the queues of which any tick has seen a sign, so that a command's single reading agrees.
+        stranded: the tasks that no running worker holds.
     """
 
-    followed_since: float
     slots: int = 0
     full_share: float = 0.0
     wait_seconds: float | None = None
+    max_wait_seconds: float | None = None
+    seen_queues: tuple[str, ...] = ()
+    stranded: int = 0
 
 
 @dataclass(frozen=True, slots=True)

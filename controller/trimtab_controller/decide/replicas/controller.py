@@ -5,9 +5,10 @@ from dataclasses import replace
 from trimtab_controller.decide.replicas.hold.stabilization import hold_demand
 from trimtab_controller.decide.replicas.learning import update_state
 from trimtab_controller.decide.replicas.measure import saturation
+from trimtab_controller.decide.replicas.measure.backlog_workers import with_consumers_as_ready
 from trimtab_controller.decide.replicas.measure.gateway_traffic import track_traffic
 from trimtab_controller.decide.replicas.measure.warmup import learn_warm_up
-from trimtab_controller.decide.replicas.methods.choice import choose_method
+from trimtab_controller.decide.replicas.methods.choice import choose_method, is_sized_by_backlog
 from trimtab_controller.decide.replicas.plan.autoscaler import plan_scaling
 from trimtab_controller.decide.replicas.plan.scale_to_zero import plan_sleep_and_wake
 from trimtab_controller.decide.replicas.size.floor import Tick
@@ -18,9 +19,14 @@ from trimtab_controller.model.replicas_state import ReplicasState
 
 def decide_scaling(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
     """Add the scaling decision to the plan; return it and the next state."""
-    startups, warm_up_seconds = learn_warm_up(view.without_canaries(), state.warm_ups, state.hpa_seen_at)
-    state = replace(state, warm_ups=startups, slots=track_traffic(view, state.slots))
-    plan, state = _plan_autoscaler(view, state, plan, warm_up_seconds)
+    state = replace(state, slots=track_traffic(view, state.slots))
+    sized_view = view
+    if is_sized_by_backlog(view, state):
+        sized_view = with_consumers_as_ready(view)
+    elif state.backlog is not None:  # it would be outdated by the time that it is used again
+        state = replace(state, backlog=None)
+    startups, warm_up_seconds = learn_warm_up(sized_view.without_canaries(), state.warm_ups, state.hpa_seen_at)
+    plan, state = _plan_autoscaler(sized_view, replace(state, warm_ups=startups), plan, warm_up_seconds)
     plan, state = plan_sleep_and_wake(view, state, plan, warm_up_seconds)
     return plan if plan.scale is None else replace(plan, resize=None), state
 

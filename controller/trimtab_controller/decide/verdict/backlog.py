@@ -1,7 +1,7 @@
 """Judge the latency of tasks by what their backlog shows, and notice a backlog that it does not show.
 
-Without metrics, only the wait in Redis is known. With metrics, an empty backlog may still hide a wait: workers can
-prefetch tasks, or read a queue that the policy does not name. They are then always busy although little waits.
+Without metrics, only the wait in the broker is known. With metrics, an empty backlog may still hide a wait: workers
+can prefetch tasks, or read a queue that the policy does not name. They are then always busy although little waits.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,12 @@ from trimtab_controller.model.client_history import BacklogHistory
 from trimtab_controller.model.objective import OLDEST_WAIT, Objective
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
 
-ONLY_THE_WAIT = "covers only the wait in Redis, because the workers report no task durations"
+ONLY_THE_WAIT = "covers only the wait in the broker, because the workers report no task durations"
+STRANDED = (
+    "{tasks} tasks were taken by a worker that is gone, probably because it was killed, and wait until the broker's "
+    "timeout returns them; raise the pods' grace period or memory limit, or shorten that timeout"
+)
+NEVER_SEEN = "the queue {names} has never been seen; if it should have had tasks, check its name, prefix and database"
 FULL_WINDOWS = 3.0
 """The share of ticks with full workers is averaged over this many rate windows. Fewer may find them full by chance."""
 MAX_FULL_SHARE = 0.7
@@ -35,24 +40,17 @@ def track_backlog(
 ) -> BacklogHistory | None:
     """Return the history with this tick added; None without a readable backlog."""
     backlog = known(service.backlog)
-    if backlog is None:
+    if backlog is None or spec.backlog is None:
         return None
-    history = _track_full_workers(spec, backlog, serving, before or BacklogHistory(service.at))
-    if backlog.flow is None:
-        history = replace(history, followed_since=service.at)
-    return replace(history, wait_seconds=_measure_wait(spec, backlog, service.at - history.followed_since))
-
-
-def _measure_wait(spec: Spec, backlog: BacklogView, followed_seconds: float) -> float | None:
-    """Return the oldest task's wait; None if it is unknown, or only a lower bound within the target."""
-    if not backlog.waiting:
-        hides_prefetched = backlog.why_only_length and spec.backlog is not None and spec.backlog.kind == "celery"
-        return None if hides_prefetched else 0.0
-    seconds = backlog.oldest_wait_seconds
-    if seconds is None:
-        return None
-    was_seen_arriving = seconds < followed_seconds - spec.interval / 2.0
-    return seconds if was_seen_arriving or seconds > spec.slo.latency else None
+    history = _track_full_workers(spec, backlog, serving, before or BacklogHistory())
+    seen = [name for name in spec.backlog.names if name in history.seen_queues or name not in backlog.unseen_queues]
+    return replace(
+        history,
+        wait_seconds=backlog.oldest_wait_seconds,
+        max_wait_seconds=backlog.max_wait_seconds,
+        seen_queues=tuple(seen),
+        stranded=backlog.stranded,
+    )
 
 
 def _track_full_workers(
@@ -86,25 +84,48 @@ def judge_oldest_wait(
     backlog = known(service.backlog)
     if backlog is None or history is None:
         return objective, *errors
-    return _judge_wait(objective, backlog, history, before), *errors
+    # A process's first reading, as that of `plan`, cannot tell any task's age, so the leader's last stands in.
+    is_first_reading = backlog.flow is None and not backlog.why_only_length
+    if is_first_reading and backlog.waiting and before is not None:
+        objective = _judge_wait(objective, backlog, before, f"{ONLY_THE_WAIT}, and is from the previous evaluation")
+        history = replace(history, stranded=max(history.stranded, before.stranded))
+    else:
+        objective = _judge_wait(objective, backlog, history, ONLY_THE_WAIT)
+    return doubt_unseen_tasks(objective, spec, history), *errors
 
 
-def _judge_wait(
-    objective: Objective, backlog: BacklogView, history: BacklogHistory, before: BacklogHistory | None
-) -> Objective:
-    """Judge the oldest wait. A process's first reading, as that of `plan`, has none, so the leader's last stands in."""
+def _judge_wait(objective: Objective, backlog: BacklogView, history: BacklogHistory, note: str) -> Objective:
+    """Judge the oldest wait. A violation needs its lower bound, and `met` its upper one."""
     if backlog.was_touched is False and not (backlog.waiting or backlog.running):
         return objective
-    seconds = history.wait_seconds
-    note = ONLY_THE_WAIT
-    is_first_reading = backlog.flow is None and not backlog.why_only_length
-    if seconds is None and is_first_reading and before is not None:
-        seconds = before.wait_seconds
-        note = f"{ONLY_THE_WAIT}, and is from the previous evaluation"
-    if seconds is not None:
-        return replace(objective, measured=seconds, violated=seconds > objective.target, note=note)
-    why = backlog.why_only_length or "the oldest task was there before Trimtab began to follow the backlog"
-    return replace(objective, note=f"{backlog.waiting:,} waiting, for an unknown time: {why}")
+    least, most = history.wait_seconds, history.max_wait_seconds
+    if least is None or (not least and most is None):
+        why = backlog.why_only_length or "the oldest task was there before Trimtab began to follow the backlog"
+        return replace(objective, note=f"{backlog.waiting:,} waiting, for an unknown time: {why}")
+    objective = replace(objective, measured=least, is_lower_bound=most != least, note=note)
+    if objective.is_lower_bound:
+        objective = replace(objective, upper_bound=most)
+    if least > objective.target:
+        return replace(objective, violated=True)
+    return replace(objective, violated=False) if most is not None and most <= objective.target else objective
+
+
+def doubt_unseen_tasks(objective: Objective, spec: Spec, history: BacklogHistory | None) -> Objective:
+    """Withdraw the verdict `met` from a latency while tasks are stranded, or a queue has never been seen."""
+    if history is None or spec.backlog is None or objective.name != LATENCY:
+        return objective
+    unseen = [name for name in spec.backlog.names if name not in history.seen_queues]
+    if history.stranded:
+        note = STRANDED.format(tasks=history.stranded)
+    elif unseen and not objective.violated:
+        note = NEVER_SEEN.format(names=", ".join(unseen))
+    else:
+        return objective
+    if objective.violated:
+        return replace(objective, note=note)
+    if objective.statistic == OLDEST_WAIT:
+        objective = replace(objective, measured=None, is_lower_bound=False, upper_bound=None)
+    return replace(objective, violated=None, note=note)
 
 
 def doubt_full_workers(objective: Objective, history: BacklogHistory | None) -> Objective:

@@ -1,13 +1,14 @@
-"""Size the workers of a Redis list from the list itself."""
+"""Size the workers of a queue from what its broker shows."""
 
 from dataclasses import replace
 from math import ceil
 
+from trimtab_controller.decide.replicas.measure.backlog_workers import Workers, count_unproven
 from trimtab_controller.decide.replicas.measure.load import Load, measure_load
 from trimtab_controller.decide.replicas.measure.saturation import Pressure
 from trimtab_controller.decide.replicas.measure.warmup import pending_replicas
 from trimtab_controller.decide.replicas.plan.bounds import Assessment, ScalingSignals
-from trimtab_controller.decide.replicas.size.by_backlog import Workers, size_workers, start_state
+from trimtab_controller.decide.replicas.size.by_backlog import size_workers, start_state
 from trimtab_controller.decide.replicas.size.demand import (
     STABILIZATION_SECONDS,
     DemandEstimate,
@@ -26,7 +27,7 @@ from trimtab_controller.model.snapshot import Unknown, known
 
 
 class ByBacklog:
-    """The sizing method for a policy with a `backlog`, whose workers have no metrics."""
+    """The sizing method for a policy with a `backlog`, unless only the workers' metrics show its flow."""
 
     def measure(self, view: ServiceView, states: FloorStates) -> Load:  # noqa: ARG002 - it has no such floor
         """Return the whole load, which lacks no data while the backlog and the pods are known."""
@@ -45,8 +46,18 @@ class ByBacklog:
         if backlog is None or view.scale is None or view.ready is None:
             interrupted = state.backlog and replace(state.backlog, readable_since=None)
             return DemandEstimate(None, _missing_data(view), state.recent_demand), replace(state, backlog=interrupted)
-        target_seconds = view.policy.spec.slo.latency
-        workers = Workers(view.now, view.scale.spec_replicas, view.ready, target_seconds, tick.warm_up_seconds)
+        slo = view.policy.spec.slo
+        workers = Workers(
+            view.now,
+            view.scale.spec_replicas,
+            view.ready,
+            slo.latency,
+            tick.warm_up_seconds,
+            tick.rules.max.ceiling,
+            allowed_late_share=1.0 - slo.quantile,
+            unproven=count_unproven(view),
+            stopping=sum(instance.terminating for instance in view.service.instances),
+        )
         before = _resume(tick, workers, state.backlog)
         if not workers.replicas:
             state = replace(state, recent_demand=RecentDemandState())
@@ -57,7 +68,7 @@ class ByBacklog:
             earlier_needs = ()
             state = replace(state, recent_demand=RecentDemandState())
         needs = sliding_window_max(earlier_needs, replicas, view.now, STABILIZATION_SECONDS)
-        lasting_replicas = sizing.state.lasting.replicas
+        lasting_replicas = sizing.state.lasting_replicas
         speed = sizing.state.rates.speed.per_second
         demand = DemandEstimate(
             floor=sizing.floor,
@@ -74,7 +85,7 @@ class ByBacklog:
         return demand, replace(state, backlog=replace(sizing.state, needs=needs, readable_since=before.readable_since))
 
     def assess(self, tick: Tick, state: ReplicasState, demand: DemandEstimate, pressure: Pressure) -> Assessment:
-        """Add the schedules. The demand has its own patience, so the fleet is calm while the backlog is readable."""
+        """Add the schedules. The demand falls slowly by itself, so the fleet is calm while the backlog is readable."""
         view = tick.view
         floors = Floors(
             scheduled=schedule_floor(tick.rules, view.now, view.policy.spec.interval, tick.warm_up_seconds),
@@ -101,14 +112,14 @@ class ByBacklog:
 
 
 def _resume(tick: Tick, workers: Workers, stored: BacklogState | None) -> BacklogState:
-    """Return the state to go on from. A step down needs a calm that was seen, and starts within the policy's range."""
+    """Return the state to go on from. Shrinking needs a calm that was seen, and starts within the policy's range."""
     state = stored or start_state(workers)
     if not workers.replicas:  # what the load needed before a sleep must not size the wake
         state = replace(start_state(workers), rates=state.rates)
-    lasting = replace(state.lasting, replicas=min(state.lasting.replicas, tick.rules.max.ceiling))
+    state = replace(state, lasting_size=min(state.lasting_size, workers.max_replicas))
     if state.readable_since is not None and tick.view.watched:
-        return replace(state, lasting=lasting)
-    return replace(state, lasting=replace(lasting, changed_at=workers.now), readable_since=workers.now)
+        return state
+    return replace(state, sized_at=workers.now, readable_since=workers.now)
 
 
 def _missing_data(view: ServiceView) -> str:

@@ -1,6 +1,7 @@
 """Choose the sizing method of a tick, and the scaling rules that go with it."""
 
 from trimtab_common.policy.scaling_section import Scaling
+from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling, why_minimum_is_not_managed
 from trimtab_controller.decide.replicas.measure.gateway_traffic import can_size_fleet, reports_own_rate
 from trimtab_controller.decide.replicas.measure.open_work import count_open_work
@@ -12,14 +13,14 @@ from trimtab_controller.decide.replicas.size.crashes import has_recent_crashes
 from trimtab_controller.decide.replicas.size.slot_limits import has_queue
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ReplicasState
-from trimtab_controller.model.slots_state import SlotsState
+from trimtab_controller.model.snapshot import known
 
 
 def choose_method(view: ServiceView, state: ReplicasState) -> tuple[SizingMethod, Scaling | None]:
     """Return the method that sizes the fleet, and the rules in force; no rules if the policy has no `scaling`."""
     slots = state.slots
     method: SizingMethod
-    if _is_backlog_the_only_measure(view, slots):
+    if is_sized_by_backlog(view, state):
         method = ByBacklog()
     elif slots is not None and can_size_fleet(view, slots, has_crashed=has_recent_crashes(state.crashes)):
         method = BySlots(slots)
@@ -33,9 +34,18 @@ def choose_method(view: ServiceView, state: ReplicasState) -> tuple[SizingMethod
     return method if has_demand else ByCapacity(), rules
 
 
-def _is_backlog_the_only_measure(view: ServiceView, slots: SlotsState | None) -> bool:
-    """Return whether only a `backlog` shows the load. Metrics take precedence, as some lists show only a length."""
+def is_sized_by_backlog(view: ServiceView, state: ReplicasState) -> bool:
+    """Return whether a `backlog` is the best measure of the load. Metrics are better than a length alone."""
     spec = view.policy.spec
     if spec.backlog is None or spec.concurrency is not None:
         return False
-    return view.has_only_backlog or (slots is None and not reports_own_rate(view))
+    if view.has_only_backlog:
+        return True
+    if state.slots is not None:
+        return False
+    if not reports_own_rate(view):
+        return True
+    if spec.routing is not None or Signal.RATE not in spec.signals.model_fields_set:
+        return False  # a preset counts a server's requests, of which some may never pass the backlog
+    backlog = known(view.service.backlog)
+    return state.backlog is not None if backlog is None else not backlog.why_only_length

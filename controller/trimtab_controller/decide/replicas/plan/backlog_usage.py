@@ -1,7 +1,7 @@
 """What the workers of a `backlog` must show before they may sleep. An empty list alone proves nothing.
 
-Either their metrics or the broker must show running tasks. A plain list cannot, so workers without metrics sleep once
-nothing has touched it for `idleAfter`, which must exceed their longest task.
+Either their metrics or the broker must show running tasks. Where a kind of queue cannot, workers without metrics sleep
+once nothing has touched it for `idleAfter`, which must exceed their longest task.
 """
 
 from dataclasses import replace
@@ -9,7 +9,6 @@ from dataclasses import replace
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ReplicasState, SleepState
 from trimtab_controller.model.snapshot import known
@@ -22,17 +21,19 @@ def evidence_of_use(view: ServiceView) -> Reason | None:
         return None
     if backlog.running:
         return Code.RequestsWaiting(waiting=backlog.waiting, in_flight=backlog.running)
-    if backlog.scheduled and _is_celery(backlog):  # the other frameworks keep them in Redis, where they become due
+    if backlog.scheduled and backlog.is_scheduled_in_workers:
         return Code.TasksScheduled(tasks=backlog.scheduled)
+    if backlog.awaiting_worker:
+        return Code.TasksAwaitWorker(tasks=backlog.awaiting_worker)
     return Code.BacklogTouched() if backlog.was_touched else None
 
 
 def evidence_of_need(view: ServiceView) -> Reason | None:
-    """Return a reason to wake for tasks that stopped workers have left unfinished, which only a worker requeues."""
+    """Return a reason to wake for tasks that do not wait, but that only a worker can return to the queue."""
     backlog = known(view.service.backlog)
-    if backlog is None or not backlog.running or _is_celery(backlog):  # a heartbeat shows a worker that still runs
+    if backlog is None or not backlog.awaiting_worker:
         return None
-    return Code.RequestsWaiting(waiting=backlog.waiting, in_flight=backlog.running)
+    return Code.TasksAwaitWorker(tasks=backlog.awaiting_worker)
 
 
 def track_counted_tasks(view: ServiceView, state: ReplicasState) -> ReplicasState:
@@ -49,7 +50,7 @@ def why_running_tasks_are_unseen(view: ServiceView, state: SleepState) -> str:
     if spec.backlog is None:
         return ""
     if not spec.has_signals:
-        return _why_broker_is_blind(view, trusts_idle_after=spec.backlog.kind == "list")
+        return _why_broker_is_blind(view, trusts_idle_after=True)
     in_metrics = _why_metrics_are_blind(view, state)
     in_broker = _why_broker_is_blind(view, trusts_idle_after=False)
     return f"{in_metrics}, and {in_broker}" if in_metrics and in_broker else ""
@@ -74,18 +75,14 @@ def _why_broker_is_blind(view: ServiceView, *, trusts_idle_after: bool) -> str:
     """Describe why the broker does not show that no task runs; empty if it does.
 
     Args:
-        trusts_idle_after: whether a list that nothing has touched is enough, if it cannot show running tasks.
+        trusts_idle_after: whether a queue that nothing has touched is enough, if it cannot show running tasks.
     """
     backlog = known(view.service.backlog)
     if not view.serving:
         return "no worker is ready"
     if backlog is None or backlog.was_touched is None:
-        return "Redis does not show whether a task has come and gone"
-    if backlog.reporting_workers is not None and backlog.reporting_workers < len(view.serving):
-        return f"{backlog.reporting_workers} of {len(view.serving)} ready pods have sent a Celery heartbeat"
-    return "" if backlog.running is not None or trusts_idle_after else "Redis does not show the running tasks"
-
-
-def _is_celery(backlog: BacklogView) -> bool:
-    """Return whether the workers are Celery's, also if the policy names their queue as a plain list."""
-    return backlog.reporting_workers is not None
+        return "the broker does not show whether a task has come and gone"
+    if backlog.why_running_unknown:
+        return backlog.why_running_unknown
+    is_shown = trusts_idle_after if backlog.hides_running_tasks else backlog.running is not None
+    return "" if is_shown else "the broker does not show the running tasks"

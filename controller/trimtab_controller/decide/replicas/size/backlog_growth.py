@@ -4,6 +4,7 @@ from dataclasses import replace
 from math import ceil, sqrt
 
 from trimtab_controller.decide.replicas.measure.backlog_rates import ENOUGH_TASKS, has_waited_a_tick
+from trimtab_controller.decide.replicas.measure.backlog_workers import Workers
 from trimtab_controller.decide.replicas.size.floor import Floor, lowest_limit
 from trimtab_controller.decide.replicas.size.slot_limits import MIN_UNPROVEN_REPLICAS, UNPROVEN_GROWTH
 from trimtab_controller.decide.replicas.size.workers import WORKER_START_SECONDS
@@ -21,19 +22,19 @@ MAX_RETRIES = 50
 """Keeps the limit finite."""
 
 
-def track_growth(
-    state: GrowthState, flow: BacklogFlow | None, ready_before: int, ready: int, now: float
-) -> GrowthState:
+def track_growth(state: GrowthState, flow: BacklogFlow, ready_before: int, workers: Workers) -> GrowthState:
     """Note whether a backlog moves, and whether it moves faster than with fewer replicas."""
+    ready, now = workers.ready, workers.now
     if ready > ready_before:
         state = replace(state, grew_at=now)
-    if flow is None or not flow.before or not ready_before:
+    if not flow.before or not ready_before:
         return state
     if flow.departed:
         state = replace(state, moved_at=now)
     if _is_working(state, now):
         state = replace(state, working_replicas=ready)
-    if has_waited_a_tick(flow, ready_before) and ready <= ready_before:
+    may_count = workers.are_consuming or not state.departures  # a first sample that is too low fakes no dependency
+    if may_count and has_waited_a_tick(flow, ready_before) and ready <= ready_before:
         sample = TaskCount(state.sample.tasks + flow.departed, state.sample.seconds + flow.seconds)
         replica_seconds = state.sample_replica_seconds + ready_before * flow.seconds
         state = replace(state, sample=sample, sample_replica_seconds=replica_seconds)

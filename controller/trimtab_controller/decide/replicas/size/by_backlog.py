@@ -1,64 +1,32 @@
-"""Compute the replicas of a list's workers from Redis alone.
+"""Compute the replicas of a queue's workers from what its broker shows.
 
-    replicas = (arrivals per second + backlog / time to drain it) / tasks that one replica starts per second
+    replicas = (arrivals per second + backlog / time left to drain it) / tasks that one replica starts per second
 
-An empty list shows neither rate. The fleet then gives up a step at a time until tasks wait again, and waits longer
-after each step that has caused a backlog.
+An empty queue shows neither rate, so the fleet then shrinks slowly, to its busy replicas or until tasks wait again.
 """
 
 from dataclasses import replace
-from math import ceil, sqrt
+from math import ceil, exp, sqrt
 from typing import NamedTuple
 
-from trimtab_controller.decide.replicas.measure.backlog_rates import ENOUGH_TASKS, update_rates
+from trimtab_controller.decide.replicas.measure.backlog_rates import (
+    ENOUGH_TASKS,
+    update_rates,
+    update_rates_by_length,
+    update_running,
+    update_slots,
+)
+from trimtab_controller.decide.replicas.measure.backlog_workers import Workers
 from trimtab_controller.decide.replicas.size.backlog_growth import growth_limit, track_growth
+from trimtab_controller.decide.replicas.size.backlog_reserve import charge_late_tasks, reserve_floor
 from trimtab_controller.decide.replicas.size.floor import Floor
-from trimtab_controller.model.backlog import BacklogFlow, BacklogView
-from trimtab_controller.model.backlog_state import BacklogRates, BacklogState, GrowthState, LastingSize
+from trimtab_controller.model.backlog import BacklogView
+from trimtab_controller.model.backlog_state import BacklogState, GrowthState
 from trimtab_controller.model.plan import BacklogTerms, DemandCalculation
 from trimtab_controller.model.reason import Code, Reason
 
-WAIT_SHARE = 0.2
-"""The part of the latency target that a backlog may take. Higher saves replicas, but leaves less for the task."""
-DRAIN_SHARE = 0.5
-"""The part of the target for a startup and the rest of a backlog. Higher saves replicas, but leaves less for errors."""
-DRAIN_STARTUP_SHARE = 0.5
-"""A backlog gets at least this share of a startup time to drain. Less starts replicas that find it gone."""
-MARGIN = 0.5
-"""The spare replicas, as a multiple of the load's square root. It shrinks as the target allows longer waits."""
-STEP_SHARE = 0.2
-"""The share of the fleet that a step down removes. Higher saves sooner, but a step too far causes a larger backlog."""
-MIN_PATIENCE_SECONDS = 180.0
-"""The shortest time without a backlog before a step down."""
-MAX_PATIENCE_SECONDS = 3600.0
-"""The longest. Longer tests a steady load less often, but follows a falling one later."""
-PATIENCE_FACTOR = 3.0
-"""A step down that causes a backlog multiplies that time by this, and a harmless one divides it."""
-LENGTH_GROWTH = 1.5
-"""The step up for a list that shows only its length."""
-MAX_CHECK_SECONDS = 60.0
-"""Such a list is judged at least this often."""
-
-
-class Workers(NamedTuple):
-    """The fleet in one tick, and what is asked of it."""
-
-    now: float
-    replicas: int
-    ready: int
-    target_seconds: float
-    warm_up_seconds: float
-
-    @property
-    def allowed_wait_seconds(self) -> float:
-        """Return how long a task may wait before replicas are added."""
-        return WAIT_SHARE * self.target_seconds
-
-    @property
-    def drain_seconds(self) -> float:
-        """Return how long new replicas get for a backlog, once they are ready."""
-        in_time = DRAIN_SHARE * self.target_seconds - self.warm_up_seconds
-        return max(in_time, self.allowed_wait_seconds, DRAIN_STARTUP_SHARE * self.warm_up_seconds)
+FADE_SECONDS = 1200.0
+"""The time constant with which a fleet shrinks while nothing waits. Longer follows a falling load later."""
 
 
 class BacklogSizing(NamedTuple):
@@ -76,135 +44,146 @@ class BacklogSizing(NamedTuple):
 
 def start_state(workers: Workers) -> BacklogState:
     """Return the state for a fleet of which nothing is known, which keeps its size."""
-    lasting = LastingSize(max(workers.replicas, 1), workers.now, MIN_PATIENCE_SECONDS)
-    return BacklogState(lasting, GrowthState(workers.ready), workers.ready)
+    return BacklogState(max(workers.replicas, 1), workers.now, GrowthState(workers.ready), workers.ready)
 
 
 def size_workers(workers: Workers, backlog: BacklogView, before: BacklogState) -> BacklogSizing:
-    """Return the replicas that the arrivals and the backlog need, as far as more replicas can help."""
-    if not backlog.listed and backlog.prefetched <= workers.ready:  # each may just be about to start
-        return _size_without_backlog(workers, before)
-    waiting_since = workers.now if before.waiting_since is None else before.waiting_since
-    state = replace(
-        before,
-        ready=workers.ready,
-        had_flow=backlog.flow is not None,
-        waiting_since=waiting_since,
-        rates=update_rates(before.rates, backlog, before.ready),
-        growth=track_growth(before.growth, backlog.flow, before.ready, workers.ready, workers.now),
-    )
-    # The first reading of a process has no flow, but the stored rates still hold.
-    if state.rates.speed.per_second and (state.had_flow or before.had_flow):
-        sizing = _size_by_rates(workers, backlog, state)
-    elif backlog.flow is None:
-        sizing = _size_by_length(workers, backlog, state)
+    """Return the replicas that the arrivals and the backlog need, or the reserve if that is larger."""
+    if workers.ready >= workers.replicas:
+        before = replace(before, all_ready_at=workers.now)
+    before = replace(before, rates=update_slots(before.rates, backlog, workers.ready + workers.stopping))
+    # Prefetched tasks cannot move, so they ask for a replica only while none is idle.
+    has_idle_replica = backlog.running is not None and backlog.running <= (workers.ready - 1) * before.rates.slots
+    if backlog.listed or (backlog.prefetched and not has_idle_replica):
+        sizing = _size_with_backlog(workers, backlog, before)
     else:
-        sizing = _size_without_speed(workers, backlog, backlog.flow, state)
-    growth = sizing.state.growth
-    is_stalled = workers.now - (growth.moved_at or waiting_since) > workers.target_seconds + workers.warm_up_seconds
+        sizing = _size_without_backlog(workers, backlog, before)
+    reserved = reserve_floor(workers, sizing.state.reserve)
+    if reserved is not None and reserved.replicas > sizing.floor.replicas:
+        return sizing._replace(floor=reserved)
+    return sizing
+
+
+def _size_without_backlog(workers: Workers, backlog: BacklogView, before: BacklogState) -> BacklogSizing:
+    """Forget the last backlog, apart from a replica's speed and the reserve, and let the fleet shrink."""
+    seconds = max(workers.now - before.sized_at, 0.0)
+    rates = update_running(before.rates, backlog, seconds)
+    busy_replicas = (rates.running or 0.0) / max(rates.slots, 1.0)
+    needed = min(workers.with_margin(busy_replicas, rates.speed.per_second), workers.ready)
+    # A step too far makes more tasks late where a startup is long beside the target.
+    fade_seconds = FADE_SECONDS * (1.0 + workers.warm_up_seconds / workers.target_seconds)
+    state = replace(
+        start_state(workers),
+        lasting_size=max(before.lasting_size * exp(-seconds / fade_seconds), needed),
+        rates=rates,
+        needs=before.needs,
+        all_ready_at=before.all_ready_at,
+        reserve=before.reserve,
+    )
+    return BacklogSizing(Floor(state.lasting_replicas, Code.NoBacklog(replicas=state.lasting_replicas)), state)
+
+
+def _size_with_backlog(workers: Workers, backlog: BacklogView, before: BacklogState) -> BacklogSizing:
+    """Size the fleet by the best measure at hand, as far as more replicas can help."""
+    state = _measure_backlog(workers, backlog, before)
+    waiting_since = workers.now if state.waiting_since is None else state.waiting_since
+    if backlog.flow is None:
+        waited_seconds = _estimate_wait(workers, state, workers.now - waiting_since, before.waiting)
+        backlog = replace(backlog, oldest_wait_seconds=waited_seconds)
+    size_fleet = _size_by_rates if state.rates.speed.per_second else _size_without_speed
+    sizing = size_fleet(workers, backlog, state)
+    sizing = sizing._replace(state=replace(sizing.state, reserve=charge_late_tasks(workers, backlog, sizing.state)))
+
+    moved_at = state.growth.moved_at or waiting_since
+    is_stalled = workers.now - moved_at > workers.target_seconds + workers.warm_up_seconds
     granted_replicas = max(workers.replicas, before.asked_replicas)
-    sizing = _within_limit(sizing, growth_limit(growth, granted_replicas, workers.now, is_stalled=is_stalled))
+    sizing = _within_limit(sizing, growth_limit(state.growth, granted_replicas, workers.now, is_stalled=is_stalled))
     return sizing._replace(state=replace(sizing.state, asked_replicas=sizing.floor.replicas))
 
 
-def _size_without_backlog(workers: Workers, before: BacklogState) -> BacklogSizing:
-    """Forget the last backlog, apart from a replica's speed, and take a step down if one is due."""
-    lasting = before.lasting
-    if workers.now - lasting.changed_at >= lasting.patience_seconds:
-        replicas = max(lasting.replicas - ceil(STEP_SHARE * lasting.replicas), 1)
-        patience_seconds = lasting.patience_seconds / (PATIENCE_FACTOR if lasting.is_untested else 1.0)
-        lasting = LastingSize(replicas, workers.now, max(patience_seconds, MIN_PATIENCE_SECONDS), is_untested=True)
-    rates = BacklogRates(speed=before.rates.speed)
-    state = BacklogState(lasting, GrowthState(workers.ready), workers.ready, rates=rates, needs=before.needs)
-    seconds = lasting.changed_at + lasting.patience_seconds - workers.now
-    return BacklogSizing(Floor(lasting.replicas, Code.NoBacklog(replicas=lasting.replicas, seconds=seconds)), state)
+def _measure_backlog(workers: Workers, backlog: BacklogView, before: BacklogState) -> BacklogState:
+    """Return the state with this tick's rates and growth."""
+    if backlog.flow is None:
+        rates = update_rates_by_length(before, backlog.waiting, workers)
+        # A length cannot show that nothing leaves.
+        growth = replace(before.growth, working_replicas=workers.ready, moved_at=workers.now, grew_at=None)
+    else:
+        rates = update_rates(before.rates, backlog, before.ready, workers)
+        growth = track_growth(before.growth, backlog.flow, before.ready, workers)
+    return replace(
+        before,
+        sized_at=workers.now,
+        ready=workers.ready,
+        waiting=backlog.waiting,
+        waiting_since=workers.now if before.waiting_since is None else before.waiting_since,
+        rates=rates,
+        growth=growth,
+    )
+
+
+def _estimate_wait(workers: Workers, state: BacklogState, backlog_seconds: float, waiting_before: int) -> float:
+    """Estimate the oldest wait in a list that shows only its length, and has not been empty for `backlog_seconds`."""
+    if fleet_speed := state.rates.speed.per_second * workers.ready:
+        return min(backlog_seconds, state.waiting / fleet_speed)
+    return 0.0 if state.waiting < waiting_before else backlog_seconds
 
 
 def _size_by_rates(workers: Workers, backlog: BacklogView, state: BacklogState) -> BacklogSizing:
     """Size the fleet for the arrivals, and add replicas for the part of the backlog that would wait too long."""
-    speed, arrivals = state.rates.speed.per_second, state.rates.arrivals
-    lasting = state.lasting
-    busy_replicas: float = min(workers.ready, lasting.replicas)
+    speed = state.rates.speed.per_second
+    arrivals = state.rates.arrivals
+    busy_replicas = min(workers.ready, state.lasting_size)
     if arrivals.seconds:  # less a standard error, because tasks wait when chance has brought many
         busy_replicas = max(arrivals.tasks - sqrt(arrivals.tasks), 0.0) / arrivals.seconds / speed
-    wait_ratio = workers.allowed_wait_seconds / max(workers.warm_up_seconds, 1.0 / speed)
-    for_arrivals = ceil(busy_replicas + MARGIN * sqrt(busy_replicas / (1.0 + wait_ratio)))
-    are_arrivals_known = arrivals.tasks > ENOUGH_TASKS / 2.0
+    for_arrivals = workers.with_margin(busy_replicas, speed)
+    draining_replicas = _count_draining_replicas(workers, backlog, state, busy_replicas)
 
-    # The backlog by the time that a new replica is ready, beyond what may wait, in seconds of one replica.
-    growth_seconds = max(busy_replicas - workers.ready, 0.0) * workers.warm_up_seconds
-    excess_seconds = backlog.waiting / speed + growth_seconds - workers.allowed_wait_seconds * workers.ready
-    draining_replicas = max(excess_seconds, 0.0) / workers.drain_seconds
-    if draining_replicas:
-        lasting = _note_shortage(lasting, workers.now)
-        kept = for_arrivals if are_arrivals_known else max(lasting.replicas, for_arrivals)
-        # Prefetched tasks cannot move to a new replica.
-        replicas = max(kept, min(ceil(busy_replicas + draining_replicas), workers.ready + backlog.listed))
-    else:
-        replicas = kept = min(lasting.replicas, for_arrivals) if are_arrivals_known else lasting.replicas
+    lasting_size = max(state.lasting_size, for_arrivals) if draining_replicas else state.lasting_size
+    if arrivals.tasks > ENOUGH_TASKS / 2.0:
+        lasting_size = min(lasting_size, for_arrivals)
+    state = replace(state, lasting_size=lasting_size)
+    replicas = state.lasting_replicas
+    if draining_replicas:  # a new replica needs a listed task that no other new replica will take
+        most = workers.ready - workers.unproven + backlog.listed
+        replicas = max(replicas, min(ceil(busy_replicas + draining_replicas), most))
 
     arriving_rps, planned_rps = busy_replicas * speed, replicas * speed
     terms = BacklogTerms(backlog.waiting, arriving_rps, draining_replicas * speed, planned_rps)
     margin = planned_rps / arriving_rps if arriving_rps else 1.0
     reason = Code.BacklogDemand(rate=arriving_rps, waiting=backlog.waiting, serves=speed, needed=replicas)
-    return BacklogSizing(
-        Floor(replicas, reason),
-        replace(state, lasting=replace(lasting, replicas=kept)),
-        DemandCalculation("tasks/s", arriving_rps, margin, speed, replicas, backlog=terms),
-    )
+    calculation = DemandCalculation("tasks/s", arriving_rps, margin, speed, replicas, backlog=terms)
+    return BacklogSizing(Floor(replicas, reason), state, calculation)
 
 
-def _size_without_speed(
-    workers: Workers, backlog: BacklogView, flow: BacklogFlow, state: BacklogState
-) -> BacklogSizing:
-    """Double a fleet whose tasks stay for too long. Add one replica if a tick is too long to show the allowed wait."""
-    lasting = state.lasting
-    waited_seconds = workers.now - (state.waiting_since or workers.now)
-    replicas = lasting.replicas
-    if waited_seconds > workers.allowed_wait_seconds:
-        if flow.stayed or flow.seconds > workers.allowed_wait_seconds:
-            replicas = max(replicas, workers.ready + 1)
-            lasting = replace(lasting, replicas=replicas, changed_at=workers.now)
-        if flow.stayed:
-            replicas = max(replicas, workers.ready + min(workers.ready, backlog.waiting))
-    reason = Code.TasksWait(waiting=backlog.waiting, seconds=waited_seconds, needed=replicas)
-    return BacklogSizing(Floor(replicas, reason), replace(state, lasting=lasting))
+def _count_draining_replicas(
+    workers: Workers, backlog: BacklogView, state: BacklogState, busy_replicas: float
+) -> float:
+    """Return the replicas for the backlog that there will be when the next one is ready, beyond what may wait."""
+    starting_seconds = max(state.all_ready_at + workers.warm_up_seconds - workers.now, 0.0)
+    # All three are in seconds of one replica.
+    present = backlog.waiting / state.rates.speed.per_second
+    growth = max(busy_replicas - workers.ready, 0.0) * starting_seconds
+    allowed = workers.allowed_wait_seconds * workers.ready
+    return max(present + growth - allowed, 0.0) / workers.drain_seconds(backlog.oldest_wait_seconds or 0.0)
 
 
-def _size_by_length(workers: Workers, backlog: BacklogView, state: BacklogState) -> BacklogSizing:
-    """Take a step up if the list, at its recent pace, would not be empty within the target."""
-    lasting, growth = state.lasting, state.growth
-    checked_at, waiting_before = state.checkpoint or (workers.now, backlog.waiting)
-    seconds = workers.now - checked_at
-    is_due = seconds >= min(2.0 * workers.allowed_wait_seconds, MAX_CHECK_SECONDS)
-    is_starting = workers.ready < lasting.replicas
-    if is_due and not is_starting:
-        drained_in_time = (waiting_before - backlog.waiting) / seconds * workers.target_seconds
-        if backlog.waiting > max(drained_in_time, workers.ready):
-            lasting = _note_shortage(lasting, workers.now)
-            lasting = replace(lasting, replicas=max(lasting.replicas, ceil(LENGTH_GROWTH * workers.ready)))
-    # A length cannot show that nothing leaves.
-    growth = replace(growth, working_replicas=workers.ready, moved_at=workers.now, grew_at=None)
-    checkpoint = (workers.now, backlog.waiting) if is_due or is_starting else (checked_at, waiting_before)
-    waited_seconds = workers.now - (state.waiting_since or workers.now)
-    reason = Code.TasksWait(waiting=backlog.waiting, seconds=waited_seconds, needed=lasting.replicas)
-    return BacklogSizing(
-        Floor(lasting.replicas, reason), replace(state, lasting=lasting, growth=growth, checkpoint=checkpoint)
-    )
-
-
-def _note_shortage(lasting: LastingSize, now: float) -> LastingSize:
-    """Postpone the next step down. If the last one has caused the shortage, take a replica back, and wait longer."""
-    if not lasting.is_untested:
-        return replace(lasting, changed_at=now)
-    return LastingSize(lasting.replicas + 1, now, min(PATIENCE_FACTOR * lasting.patience_seconds, MAX_PATIENCE_SECONDS))
+def _size_without_speed(workers: Workers, backlog: BacklogView, state: BacklogState) -> BacklogSizing:
+    """Double a fleet whose tasks have stayed for too long, and keep one of those replicas."""
+    unserved = backlog.waiting - workers.unproven
+    replicas = 0
+    if unserved > 0 and (backlog.oldest_wait_seconds or 0.0) > workers.allowed_wait_seconds:
+        state = replace(state, lasting_size=max(state.lasting_size, workers.ready + 1))
+        replicas = workers.ready + min(workers.ready, unserved, backlog.listed)
+    replicas = max(replicas, state.lasting_replicas)
+    backlog_seconds = workers.now - (state.waiting_since or workers.now)
+    reason = Code.TasksWait(waiting=backlog.waiting, seconds=backlog_seconds, needed=replicas)
+    return BacklogSizing(Floor(replicas, reason), state)
 
 
 def _within_limit(sizing: BacklogSizing, limit: Floor | None) -> BacklogSizing:
     """Lower the floor and the lasting size to a limit."""
     if limit is None or sizing.floor.replicas <= limit.replicas:
         return sizing
-    lasting = sizing.state.lasting
-    state = replace(sizing.state, lasting=replace(lasting, replicas=min(lasting.replicas, limit.replicas)))
+    state = replace(sizing.state, lasting_size=min(sizing.state.lasting_size, limit.replicas))
     floor = Floor(limit.replicas, sizing.floor.reason.and_(limit.reason))
     return sizing._replace(floor=floor, state=state, held=limit.reason)
