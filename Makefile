@@ -81,7 +81,7 @@ test-cluster: test-tools cluster  ## a real Kubernetes control plane
 	@$(PYTEST) --tier cluster $(PARALLEL)
 
 test-servers: PARALLEL ?= -n 2 --dist loadfile
-test-servers: env  ## real Ollama, llama.cpp, FastAPI, Gradio, BentoML, Cog, MLServer, Celery, RQ, Dramatiq and Valkey
+test-servers: env  ## real Ollama, llama.cpp, FastAPI, Gradio, BentoML, Cog, MLServer, Celery, RQ, Dramatiq, Valkey and RabbitMQ
 	@hack/tools.sh integration
 	@hack/servers.sh
 	@hack/python-servers.sh $(BIN)/python kserve tasks web
@@ -183,7 +183,7 @@ lock:  ## lock the latest release of each library (needs uv)
 	printf 'cosmic-ray\n' | $(LOCK) - --output-file hack/constraints/mutation.txt
 	printf '%s\n' bentoml cog fastapi gradio | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-web.txt
 	printf '%s\n' mlserver 'tritonclient[grpc,http]' | $(LOCK_312) --only-binary :all: - --output-file hack/constraints/servers-kserve.txt
-	printf '%s\n' 'celery[redis]' 'dramatiq[redis]' rq tzdata \
+	printf '%s\n' 'celery[redis]' 'dramatiq[rabbitmq,redis]' rq tzdata \
 		| $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-tasks.txt
 	printf '%s\n' 'litellm[proxy]' | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-litellm.txt
 	printf '%s\n' mlflow scikit-learn | $(LOCK) --only-binary :all: - --output-file hack/constraints/servers-mlflow.txt

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Install Valkey and the CPU builds of Ollama and llama.cpp from conda-forge into the user's cache, where
-# lab/real_servers/gguf_servers.py looks.
+# Install Valkey, RabbitMQ and the CPU builds of Ollama and llama.cpp from conda-forge into the user's cache, where
+# lab/real_servers/ looks.
 set -euo pipefail
 pins=$(dirname "${BASH_SOURCE[0]}")/constraints/servers.txt
 target=${XDG_CACHE_HOME:-$HOME/.cache}/trimtab/servers
@@ -15,7 +15,7 @@ if ! cmp -s "$pins" "$target/installed.txt"; then
         echo "servers: no micromamba, mamba or conda on PATH. Install one of them and run this again" >&2
         exit 1
     fi
-    echo "servers: installing Ollama, llama.cpp and Valkey from conda-forge (1 GB)"
+    echo "servers: installing Ollama, llama.cpp, Valkey and RabbitMQ from conda-forge (1.3 GB)"
     rm -rf "$target/env" "$target/installed.txt"
     # Each gets its own environment, because Ollama crashes if it finds llama.cpp's libggml.
     while read -r -u 3 pin; do
