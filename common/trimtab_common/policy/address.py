@@ -68,6 +68,11 @@ def validate_broker_url(url: str) -> str:
     return url
 
 
+def is_amqp_url(url: str) -> bool:
+    """Return whether a URL is one that RabbitMQ's clients use, in any of Celery's spellings."""
+    return url.lower().startswith(("amqp://", "amqps://", "pyamqp://", "librabbitmq://"))
+
+
 def _check_http_url(url: str, message: str) -> None:
     """Raise `ValueError` unless the URL is HTTP(S) with a host, and has no credentials, query or fragment."""
     if re.search(r"[\s\x00-\x1f]", url):

@@ -6,7 +6,12 @@ from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema, model_validator
 
-from trimtab_common.policy.address import validate_allowed_host, validate_broker_url, validate_endpoint_template
+from trimtab_common.policy.address import (
+    is_amqp_url,
+    validate_allowed_host,
+    validate_broker_url,
+    validate_endpoint_template,
+)
 from trimtab_common.policy.quantity import RATIO_PATTERN, Duration, Ratio, at_least, quantile
 from trimtab_common.signals import Signal
 
@@ -114,7 +119,7 @@ class Slo(Section):
         return max(self.errors, 1.0 - self.quantile)
 
 
-class ExternalRedis(Section):
+class ExternalBroker(Section):
     """Where an existing queue is stored."""
 
     url: Annotated[str, AfterValidator(validate_broker_url)] | None = Field(
@@ -132,10 +137,15 @@ class ExternalRedis(Section):
         return self
 
 
-type BacklogKind = Literal["celery", "rq", "dramatiq", "list"]
+type BacklogKind = Literal["celery", "rq", "dramatiq", "list", "queue"]
 
+KINDS_BY_BROKER: Mapping[str, tuple[BacklogKind, ...]] = {
+    "redis": ("celery", "rq", "dramatiq", "list"),
+    "rabbitmq": ("celery", "dramatiq", "queue"),
+}
+MANAGEMENT_URL_FORMAT = "http://USER:PASSWORD@HOST:15672/VHOST"
 MAX_BACKLOG_NAMES = 20
-"""The most queues in one `backlog`. Each costs its Redis a few commands in every tick."""
+"""The most queues in one `backlog`. Each costs its broker a few reads in every tick."""
 _KEY_PATTERN = r"^[^\x00-\x1f\x7f]+$"
 _KEY_SCHEMA = {"type": "string", "minLength": 1, "maxLength": 200, "pattern": _KEY_PATTERN}
 KeyText = Annotated[str, Field(min_length=1, max_length=200, pattern=_KEY_PATTERN)]
@@ -150,14 +160,38 @@ QueueNames = Annotated[
 """One name, or a list of names."""
 
 
-class Backlog(ExternalRedis):
-    """The queues in Redis from which the service's workers take their tasks. Trimtab only reads them."""
+def _split_at_commas(value: object) -> object:
+    """Split names as `celery -Q` does. Leave a value of another type for validation to report."""
+    items = [value] if isinstance(value, str) else value
+    if not (isinstance(items, list) and all(isinstance(item, str) for item in items)):
+        return value
+    return [name.strip() for item in items for name in item.split(",") if name.strip()]
 
-    celery: QueueNames | None = Field(None, description="One or more Celery queues, such as `celery`.")
-    rq: QueueNames | None = Field(None, description="One or more RQ queues, such as `default`.")
-    dramatiq: QueueNames | None = Field(None, description="One or more Dramatiq queues, such as `default`.")
-    list: QueueNames | None = Field(None, description="The keys of one or more plain lists.")
-    prefix: KeyText | None = Field(None, description="Celery's `global_keyprefix`, or Dramatiq's `namespace`.")
+
+FrameworkQueueNames = Annotated[QueueNames, BeforeValidator(_split_at_commas)]
+"""Names that commas may also separate."""
+
+
+class Backlog(ExternalBroker):
+    """The queues from which the service's workers take their tasks. Trimtab only reads them."""
+
+    celery: FrameworkQueueNames | None = Field(None, description="One or more Celery queues, such as `celery`.")
+    rq: FrameworkQueueNames | None = Field(None, description="One or more RQ queues, such as `default`.")
+    dramatiq: FrameworkQueueNames | None = Field(None, description="One or more Dramatiq queues, such as `default`.")
+    list: QueueNames | None = Field(None, description="The keys of one or more plain Redis lists.")
+    queue: QueueNames | None = Field(
+        None, description="One or more RabbitMQ queues whose workers acknowledge a task when it ends."
+    )
+    broker: Literal["redis", "rabbitmq"] = Field(
+        "redis",
+        description=f"With `rabbitmq`, `urlFile` holds the URL of the management API: `{MANAGEMENT_URL_FORMAT}`.",
+    )
+    caFile: Annotated[str, Field(min_length=1)] | None = Field(
+        None, description="CA certificates to trust for RabbitMQ's management API instead of the system's."
+    )
+    prefix: KeyText | None = Field(
+        None, description="In Redis: Celery's `global_keyprefix`, RQ's `RQ_KEY_PREFIX`, or Dramatiq's `namespace`."
+    )
 
     @property
     def kind(self) -> BacklogKind:
@@ -169,6 +203,15 @@ class Backlog(ExternalRedis):
         """The queues' names, without repetitions."""
         return tuple(dict.fromkeys(self._names_by_kind()[self.kind]))
 
+    @property
+    def why_running_tasks_are_hidden(self) -> str:
+        """Why the broker may show no sign of a running task, so that `idleAfter` must exceed the longest; or empty."""
+        if self.kind == "list":
+            return "a plain list does not show a running task"
+        if self.kind == "celery" and self.broker == "rabbitmq":
+            return "RabbitMQ does not show a running Celery task without task_acks_late"
+        return ""
+
     def _names_by_kind(self) -> dict[BacklogKind, Sequence[str]]:
         """Return the fields that name queues."""
         fields: dict[BacklogKind, Sequence[str] | None] = {
@@ -176,20 +219,44 @@ class Backlog(ExternalRedis):
             "rq": self.rq,
             "dramatiq": self.dramatiq,
             "list": self.list,
+            "queue": self.queue,
         }
         return {kind: names for kind, names in fields.items() if names is not None}
 
     @model_validator(mode="after")
-    def _check_single_kind(self) -> Self:
-        """Reject a section that names no kind of queue or several, or has a prefix that would be ignored."""
+    def _check_fields(self) -> Self:
+        """Reject a section that names no kind of queue or several, or has a field that its broker would ignore."""
         if len(self._names_by_kind()) != 1:
-            raise ValueError("give exactly one of celery, rq, dramatiq and list, such as `celery: celery`")
-        if self.prefix is not None and self.kind not in {"celery", "dramatiq"}:
-            raise ValueError("prefix applies only to celery and dramatiq; otherwise give the whole key as `list`")
+            *others, last = KINDS_BY_BROKER[self.broker]
+            raise ValueError(f"give exactly one of {', '.join(others)} and {last}, such as `celery: celery`")
+        if self.broker == "rabbitmq":
+            self._check_rabbitmq_fields()
+        else:
+            self._check_redis_fields()
         return self
 
+    def _check_redis_fields(self) -> None:
+        if self.kind == "queue":
+            raise ValueError("queue needs `broker: rabbitmq`; for Redis, give the key as `list`")
+        if is_amqp_url(self.url or ""):
+            raise ValueError(f"for RabbitMQ, set `broker: rabbitmq`, and a urlFile that holds {MANAGEMENT_URL_FORMAT}")
+        if self.caFile is not None:
+            raise ValueError("caFile needs `broker: rabbitmq`; for Redis, give the controller --redis-ca-file")
+        if self.prefix is not None and self.kind == "list":
+            raise ValueError("prefix applies only to celery, rq and dramatiq; give the whole key as `list`")
 
-class Output(ExternalRedis):
+    def _check_rabbitmq_fields(self) -> None:
+        if self.kind == "rq":
+            raise ValueError("RQ runs only on Redis; remove `broker`")
+        if self.kind == "list":
+            raise ValueError("list names a key in Redis; for RabbitMQ, give the name as `queue`")
+        if self.prefix is not None:
+            raise ValueError("prefix applies only to keys in Redis; for RabbitMQ, give each queue's whole name")
+        if self.urlFile is None:
+            raise ValueError(f"RabbitMQ needs a password, so give a urlFile that holds {MANAGEMENT_URL_FORMAT}")
+
+
+class Output(ExternalBroker):
     """An existing external queue to which the concurrency limit is also applied."""
 
     kind: Literal["bullmq"] = Field(description="The type of queue.")

@@ -65,6 +65,7 @@ def lint(source: PolicySource, spec: Spec) -> Iterator[Fault]:
     else:
         checks = (_check_ratios, _check_percentages, _check_selector, _check_queries)
         findings += [*chain(*(check(source) for check in checks)), *gateway_warnings(spec), *model_name_warnings(spec)]
+        findings += _check_queue_names(spec)
         reported = {path for path, _ in findings}
         findings += [(path, message) for path, message in unused_field_warnings(spec) if path not in reported]
     for path, message in findings:
@@ -166,9 +167,18 @@ def _check_backlog_assumptions(spec: Spec) -> Iterator[Finding]:
     if not (spec.is_llm or spec.slo.sets_latency_target):
         fix = "set slo.latency to how long a task may wait"
         yield _spec_path("slo"), f"no latency target is set, assuming latency {duration_text(spec.slo.latency)}; {fix}"
-    if spec.sleeps and spec.backlog.kind == "list":
-        reason = "a plain list does not show a running task, so a sleep would stop it"
-        yield _spec_path("scaling.idleAfter"), f"must exceed the longest task: {reason}"
+    if spec.sleeps and (reason := spec.backlog.why_running_tasks_are_hidden):
+        yield _spec_path("scaling.idleAfter"), f"must exceed the longest task: {reason}, so a sleep would stop it"
+
+
+def _check_queue_names(spec: Spec) -> Iterator[Finding]:
+    """Warn about a backlog's name that is probably several."""
+    if spec.backlog is None:
+        return
+    for name in spec.backlog.names:
+        if len(words := name.replace(",", " ").split()) > 1 and " " in name:
+            message = f'"{name}" is read as one name; for several queues, write [{", ".join(words)}]'
+            yield _spec_path(f"backlog.{spec.backlog.kind}"), message
 
 
 def _check_durations(source: PolicySource) -> Iterator[Finding]:

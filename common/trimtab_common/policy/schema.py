@@ -245,7 +245,9 @@ class Spec(Section):
     concurrency: Annotated[Concurrency | None, WithDefaults] = Field(
         None, description="Manage the request queue's concurrency limit. Disabled if omitted."
     )
-    backlog: Backlog | None = Field(None, description="Scale for the tasks that wait in Redis. Disabled if omitted.")
+    backlog: Backlog | None = Field(
+        None, description="Scale for the tasks that wait in Redis or RabbitMQ. Disabled if omitted."
+    )
     admission: Annotated[Admission | None, WithDefaults] = Field(
         None,
         description="Hold or refuse requests at the gateway while the fleet is full. Disabled if omitted. "

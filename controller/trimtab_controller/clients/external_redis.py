@@ -9,7 +9,8 @@ import redis as redis_py
 
 from trimtab_common.decoding import decode_text
 from trimtab_common.errors import ConfigError, Denied, Rejected
-from trimtab_common.policy.base import ExternalRedis
+from trimtab_common.policy.address import is_amqp_url
+from trimtab_common.policy.base import MANAGEMENT_URL_FORMAT, ExternalBroker
 from trimtab_common.settings import Settings
 from trimtab_controller.clients.redis import connect
 
@@ -23,15 +24,18 @@ class ExternalClients:
     default: redis_py.Redis
     _clients: dict[str, redis_py.Redis] = field(default_factory=dict)
 
-    def get(self, location: ExternalRedis) -> redis_py.Redis:
+    def get(self, location: ExternalBroker) -> redis_py.Redis:
         """Return a cached client for the queue's Redis, or the controller's own client if it names none.
 
         Raises:
             DependencyError: the URL cannot be read, or is invalid.
         """
-        url = _url(location, self.system)
+        url = read_url(location, self.system)
         if not url:
             return self.default
+        if is_amqp_url(url):
+            fix = f"set `broker: rabbitmq` in a backlog, and write {MANAGEMENT_URL_FORMAT} into the file"
+            raise Rejected(self.system, f"{location.urlFile or 'url'}: no URL of a Redis; for RabbitMQ, {fix}")
         client = self._clients.get(url)
         if client is None:
             options: dict[str, Any] = {"redis_url": url, "redis_password_file": ""}
@@ -49,11 +53,14 @@ class ExternalClients:
             self._clients.popitem()[1].close()
 
 
-def _url(location: ExternalRedis, system: str) -> str:
-    """Return a queue's Redis URL, reading it from `urlFile` if that is set; empty if it has none."""
+def read_url(location: ExternalBroker, system: str) -> str:
+    """Return a broker's URL, reading it from `urlFile` if that is set; empty if it has none. Raises `Denied`."""
     if location.urlFile is None:
         return location.url or ""
     try:
         return decode_text(Path(location.urlFile).read_bytes()).strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise Denied(system, f"urlFile {location.urlFile}: {error}") from error
+    except OSError as error:
+        why = f"{error.strerror}; mount the Secret with the URL at that path"
+    except UnicodeDecodeError:  # it holds the password, so it must not become a cause
+        why = "it is not UTF-8 text"
+    raise Denied(system, f"urlFile {location.urlFile}: {why}")

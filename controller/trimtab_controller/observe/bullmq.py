@@ -16,7 +16,8 @@ from trimtab_controller.clients.redis import redis_errors
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Attempts, Known, QueueView
 from trimtab_controller.model.state import retain_only
-from trimtab_controller.observe.external_queue import ExternalQueue, ExternalQueueReader
+from trimtab_controller.observe.external_queue import ExternalQueue
+from trimtab_controller.observe.redis_queue import RedisQueueReader
 
 DELAY_SCORES_PER_SECOND = 1000 * 0x1000
 """A delayed job's score is its due time in milliseconds, followed by a counter of 12 bits."""
@@ -41,7 +42,7 @@ class _Cursor(NamedTuple):
     retries: dict[str, int]
 
 
-class BullMqReader(ExternalQueueReader[Output]):
+class BullMqReader(RedisQueueReader[Output]):
     """The reader of BullMQ's queues."""
 
     system = SYSTEM

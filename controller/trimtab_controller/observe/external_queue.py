@@ -2,21 +2,16 @@
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple, override
 
-import redis as redis_py
-
-from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._clock import Clock
 from trimtab_common.deadline import BackgroundCall, Deadline
-from trimtab_common.errors import DependencyError, as_dependency_error
-from trimtab_common.policy.base import ExternalRedis
+from trimtab_common.errors import DependencyError, TimedOut, Unreachable, as_dependency_error
+from trimtab_common.policy.base import ExternalBroker
 from trimtab_common.policy.schema import LoadPolicy
-from trimtab_common.settings import Settings
-from trimtab_controller.clients.external_redis import ExternalClients
-from trimtab_controller.clients.redis import translate_redis_error
 from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Attempts, Known, NotAsked, QueueView, Reading, Unknown, known
@@ -58,17 +53,18 @@ class ExternalQueue(NamedTuple):
         )
 
 
-class ExternalQueueReader[Queue: ExternalRedis](ABC):
-    """The reader of one kind of queue. Each Redis is read in its own thread, so one that hangs delays no other."""
+class QueueReader(ABC):
+    """What a tick needs of a reader of external queues, whatever their broker.
 
-    system: ClassVar[str]
+    Args:
+        patience_seconds: how long `with_waiting_jobs` waits.
+    """
 
-    def __init__(self, settings: Settings, redis: redis_py.Redis, clock: Clock = SYSTEM_CLOCK) -> None:
-        self._clients = ExternalClients(self.system, settings, redis)
+    def __init__(self, patience_seconds: float, clock: Clock) -> None:
+        self._patience_seconds = patience_seconds
         self._clock = clock
-        self._timeout_seconds = settings.redis_timeout_seconds
-        self._calls: dict[str, BackgroundCall[dict[str, ExternalQueue]]] = {}
 
+    @abstractmethod
     def start(self, policies: Iterable[LoadPolicy], at: float, *, measures_flow: bool = True) -> None:
         """Begin to read these policies' queues at Unix time `at`.
 
@@ -76,14 +72,42 @@ class ExternalQueueReader[Queue: ExternalRedis](ABC):
             measures_flow: False only counts the jobs, and leaves alone what is measured from one tick to the next.
         """
 
-        def read(queues: Sequence[tuple[LoadPolicy, Queue]]) -> dict[str, ExternalQueue]:
-            return self._read(self._clients.get(queues[0][1]), queues, at, measures_flow=measures_flow)
-
-        for server, queues in self._by_server(policies).items():
-            self._calls.setdefault(server, BackgroundCall(self.system, self._clock)).start(partial(read, queues))
-
+    @abstractmethod
     def results(self, policies: Iterable[LoadPolicy], deadline: Deadline) -> dict[str, ExternalQueue]:
         """Return what `start` has read for the same policies, by policy key. A failure makes a queue unknown."""
+
+    @abstractmethod
+    def retain_only(self, kept: Collection[str]) -> None:
+        """Forget every policy whose key is not in `kept`."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the reader's own connections."""
+
+    def with_waiting_jobs(self, policies: Sequence[LoadPolicy]) -> set[str]:
+        """Return the keys of the policies whose queue has a waiting job. The next tick reports a failure."""
+        self.start(policies, self._clock.time(), measures_flow=False)
+        queues = self.results(policies, Deadline.after(self._patience_seconds, self._clock))
+        return {key for key, queue in queues.items() if (jobs := known(queue.jobs)) is not None and jobs.depth}
+
+
+class PerServerReader[Queue: ExternalBroker](QueueReader):
+    """The reader of one kind of queue. Each server is read in its own thread, so one that hangs delays no other."""
+
+    system: ClassVar[str]
+
+    def __init__(self, patience_seconds: float, clock: Clock) -> None:
+        super().__init__(patience_seconds, clock)
+        self._calls: dict[Hashable, BackgroundCall[dict[str, ExternalQueue]]] = {}
+
+    @override
+    def start(self, policies: Iterable[LoadPolicy], at: float, *, measures_flow: bool = True) -> None:
+        for server, queues in self._by_server(policies).items():
+            read = partial(self._read_server, queues, at, measures_flow=measures_flow)
+            self._calls.setdefault(server, BackgroundCall(self.system, self._clock)).start(read)
+
+    @override
+    def results(self, policies: Iterable[LoadPolicy], deadline: Deadline) -> dict[str, ExternalQueue]:
         results: dict[str, ExternalQueue] = {}
         for server, queues in self._by_server(policies).items():
             try:
@@ -92,16 +116,6 @@ class ExternalQueueReader[Queue: ExternalRedis](ABC):
                 failure = as_dependency_error(self.system, error)
                 results |= {policy.key: self._unreadable(policy, queue, failure) for policy, queue in queues}
         return results
-
-    def with_waiting_jobs(self, policies: Sequence[LoadPolicy]) -> set[str]:
-        """Return the keys of the policies whose queue has a waiting job. The next tick reports a failure."""
-        self.start(policies, self._clock.time(), measures_flow=False)
-        queues = self.results(policies, Deadline.after(self._timeout_seconds, self._clock))
-        return {key for key, queue in queues.items() if (jobs := known(queue.jobs)) is not None and jobs.depth}
-
-    def close(self) -> None:
-        """Close the connections to other servers than the controller's own Redis."""
-        self._clients.close()
 
     @abstractmethod
     def _queue_of(self, policy: LoadPolicy) -> Queue | None:
@@ -112,25 +126,30 @@ class ExternalQueueReader[Queue: ExternalRedis](ABC):
         """Return a queue's name for messages."""
 
     @abstractmethod
-    def _read(
-        self, client: redis_py.Redis, queues: Sequence[tuple[LoadPolicy, Queue]], at: float, *, measures_flow: bool
+    def _read_server(
+        self, queues: Sequence[tuple[LoadPolicy, Queue]], at: float, *, measures_flow: bool
     ) -> dict[str, ExternalQueue]:
-        """Read the queues of one Redis, by policy key."""
+        """Read the queues of one server, by policy key."""
 
-    def _by_server(self, policies: Iterable[LoadPolicy]) -> dict[str, list[tuple[LoadPolicy, Queue]]]:
-        """Group the policies that have a queue of this kind by how they name its Redis."""
-        groups: defaultdict[str, list[tuple[LoadPolicy, Queue]]] = defaultdict(list)
+    @abstractmethod
+    def _advise_on_outage(self, queue: Queue) -> str:
+        """Return what to check if a queue's server does not answer."""
+
+    def _server_of(self, queue: Queue) -> Hashable:
+        """Return a value that is equal for the queues that can share a connection."""
+        return queue.url or queue.urlFile
+
+    def _by_server(self, policies: Iterable[LoadPolicy]) -> dict[Hashable, list[tuple[LoadPolicy, Queue]]]:
+        """Group the policies that have a queue of this kind by how they name its server."""
+        groups: defaultdict[Hashable, list[tuple[LoadPolicy, Queue]]] = defaultdict(list)
         for policy in policies:
             if (queue := self._queue_of(policy)) is not None:
-                groups[queue.url or queue.urlFile or ""].append((policy, queue))
+                groups[self._server_of(queue)].append((policy, queue))
         return groups
-
-    def _find_error(self, policy: LoadPolicy, queue: Queue, replies: Iterable[Any]) -> ExternalQueue | None:
-        """Return an unknown queue if one of its replies is an error; otherwise None."""
-        error = next((reply for reply in replies if isinstance(reply, Exception)), None)
-        return None if error is None else self._unreadable(policy, queue, translate_redis_error(error))
 
     def _unreadable(self, policy: LoadPolicy, queue: Queue, error: DependencyError) -> ExternalQueue:
         """Return a queue that is unknown because of an error."""
         why = f"cannot read {self._describe(queue)}: {error.message}"
+        if isinstance(error, Unreachable | TimedOut):
+            why = f"{why.removesuffix('.')}; {self._advise_on_outage(queue)}"
         return ExternalQueue(Unknown(f"{self.system}: {why}"), problem=Problem(self.system, why, policy=policy.key))

@@ -17,7 +17,7 @@ from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.snapshot import known
 from trimtab_controller.observe.backlog import BacklogReader
 from trimtab_controller.observe.bullmq import BullMqReader
-from trimtab_controller.observe.external_queue import ExternalQueue, ExternalQueueReader
+from trimtab_controller.observe.external_queue import ExternalQueue, QueueReader
 
 BULLMQ = "BullMQ"
 BACKLOG = "backlog"
@@ -80,7 +80,7 @@ class ExternalQueues:
         self._selected = selected
         self._timeout_seconds = settings.redis_timeout_seconds
         self._clock = clock
-        self._readers: dict[str, ExternalQueueReader[Any]] = {
+        self._readers: dict[str, QueueReader] = {
             BULLMQ: BullMqReader(settings, redis, clock),
             BACKLOG: BacklogReader(settings, redis, clock, watches=False),
         }

@@ -20,7 +20,8 @@ from trimtab_controller.observe.backlog.redis.heartbeats import HeartbeatListene
 from trimtab_controller.observe.backlog.redis.keys import QueueKeys, describe_acl, keys_of
 from trimtab_controller.observe.backlog.redis.likely_key import find_likely_key
 from trimtab_controller.observe.backlog.redis.touches import TouchWatcher
-from trimtab_controller.observe.external_queue import ExternalQueue, ExternalQueueReader
+from trimtab_controller.observe.external_queue import ExternalQueue
+from trimtab_controller.observe.redis_queue import RedisQueueReader
 
 SEARCH_SECONDS = 300.0
 """How often one queue that has never had a task is looked for elsewhere. Shorter advises sooner, at Redis' cost."""
@@ -116,7 +117,7 @@ class _Observation:
         return self._advice.get(queue, "")
 
 
-class BacklogReader(ExternalQueueReader[Backlog]):
+class RedisBacklogReader(RedisQueueReader[Backlog]):
     """The reader of backlogs. Redis deletes a list with its last item, so a missing key is an empty list.
 
     Args:
