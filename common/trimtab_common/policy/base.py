@@ -172,6 +172,13 @@ FrameworkQueueNames = Annotated[QueueNames, BeforeValidator(_split_at_commas)]
 """Names that commas may also separate."""
 
 
+def _refuse_url(value: object) -> object:
+    """Reject a URL, as Celery's `broker` takes one, without quoting its password."""
+    if isinstance(value, str) and "://" in value:
+        raise ValueError("must be redis or rabbitmq; put the broker's URL into a urlFile")
+    return value
+
+
 class Backlog(ExternalBroker):
     """The queues from which the service's workers take their tasks. Trimtab only reads them."""
 
@@ -182,7 +189,7 @@ class Backlog(ExternalBroker):
     queue: QueueNames | None = Field(
         None, description="One or more RabbitMQ queues whose workers acknowledge a task when it ends."
     )
-    broker: Literal["redis", "rabbitmq"] = Field(
+    broker: Annotated[Literal["redis", "rabbitmq"], BeforeValidator(_refuse_url)] = Field(
         "redis",
         description=f"With `rabbitmq`, `urlFile` holds the URL of the management API: `{MANAGEMENT_URL_FORMAT}`.",
     )

@@ -59,7 +59,7 @@ class BullMqReader(RedisQueueReader[Output]):
         return output_of(policy)
 
     def _describe(self, queue: Output) -> str:
-        return queue_name(queue)
+        return f"the BullMQ queue {queue_name(queue)}"
 
     def _read(
         self, client: redis_py.Redis, queues: Sequence[tuple[LoadPolicy, Output]], at: float, *, measures_flow: bool

@@ -123,7 +123,7 @@ class PerServerReader[Queue: ExternalBroker](QueueReader):
 
     @abstractmethod
     def _describe(self, queue: Queue) -> str:
-        """Return a queue's name for messages."""
+        """Return a queue's kind and name for messages."""
 
     @abstractmethod
     def _read_server(
@@ -152,4 +152,4 @@ class PerServerReader[Queue: ExternalBroker](QueueReader):
         why = f"cannot read {self._describe(queue)}: {error.message}"
         if isinstance(error, Unreachable | TimedOut):
             why = f"{why.removesuffix('.')}; {self._advise_on_outage(queue)}"
-        return ExternalQueue(Unknown(f"{self.system}: {why}"), problem=Problem(self.system, why, policy=policy.key))
+        return ExternalQueue(Unknown(why), problem=Problem(self.system, why, policy=policy.key))

@@ -169,5 +169,5 @@ def test_a_parent_that_is_delayed_after_its_children_has_not_failed(read, url):
 def test_a_redis_that_is_down_makes_only_its_own_queue_unknown(read, url, refusing_address):
     down, up = read(f"redis://{refusing_address}", url)
     assert isinstance(down.jobs, Unknown)
-    assert down.problem.startswith("BullMQ: policy models/p0: cannot read bull:q")
+    assert down.problem.startswith("BullMQ: policy models/p0: cannot read the BullMQ queue bull:q")
     assert (known(up.jobs), up.problem) == (QueueView(0, 0), None)

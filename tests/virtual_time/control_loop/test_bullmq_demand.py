@@ -75,7 +75,7 @@ def test_a_queue_that_cannot_be_read_prevents_sleep_and_a_hold_says_so(world, co
     running = controller()
     world.run_ticks(4)
     assert replicas(world) > 0
-    assert f"BullMQ: cannot read {QUEUE}" in holds(running, world)
+    assert f"cannot read the BullMQ queue {QUEUE}" in holds(running, world)
 
 
 @pytest.mark.slow
@@ -84,4 +84,4 @@ def test_a_hold_says_that_no_job_can_wake_a_service_whose_queue_cannot_be_read(w
     world.run_ticks(4)
     world.redis.set(f"{QUEUE}:wait", "not a list")
     world.run_ticks(1)
-    assert "whether a job waits (BullMQ: cannot read" in holds(running, world)
+    assert "whether a job waits (cannot read the BullMQ queue" in holds(running, world)
