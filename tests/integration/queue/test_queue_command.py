@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import redis
+from support.management_api import MockManagementApi
 from support.redis_lab import RedisServer, until
 
 from lab.ports import free_port
@@ -242,7 +243,7 @@ def test_shows_the_rates_and_the_oldest_wait_of_a_backlog(run_external, sleeps, 
         "Tasks in models/images celery:",
         "  arrivals 1.5/s",
         "  departures 0.5/s",
-        "  oldest wait at least 2 s",
+        "  oldest wait unknown (at least 2 s)",
     ]
 
 
@@ -275,5 +276,43 @@ def test_watches_external_queues(run_external, sleeps, after):
     lines = run("--watch", "--queue=celery")[1].splitlines()
     assert [line.removeprefix("models/images celery (list): ") for line in lines] == [
         "backlog 2, running unknown",
-        "backlog 1, running unknown, arrivals 0.0/s, departures 0.5/s, oldest wait at least 2 s",
+        "backlog 1, running unknown, arrivals 0.0/s, departures 0.5/s, oldest wait unknown (at least 2 s)",
     ]
+
+
+@pytest.fixture
+def run_rabbitmq(run, tmp_path):
+    """Runs the command for a policy with a RabbitMQ queue of 200 ready messages and 8 unacknowledged ones."""
+    backlog = f"backlog: {{celery: celery, broker: rabbitmq, urlFile: {tmp_path / 'url'}}}"
+    (tmp_path / "rabbitmq").mkdir()
+    (tmp_path / "rabbitmq/images.yaml").write_text(POLICY.replace("concurrency: {queue: renders}", backlog))
+    with MockManagementApi() as api:
+        (tmp_path / "url").write_text(api.login_url())
+        api.put("celery", 200, 8)
+        yield api, lambda *arguments: run(*arguments, f"--policies={tmp_path / 'rabbitmq'}")
+
+
+def test_waits_for_rabbitmq_to_renew_its_figures(run_rabbitmq, monkeypatch, clock):
+    api, run = run_rabbitmq
+    monkeypatch.setattr(SYSTEM_CLOCK, "time", clock.time)
+    monkeypatch.setattr(SYSTEM_CLOCK, "sleep", lambda s: (clock.advance(s), api.put("celery", 200, 8, ack=20)))
+    (seen,) = json.loads(run("-o", "json")[1])["queues"]
+    assert (seen["broker"], seen["backlog"], seen["running"]) == ("rabbitmq", 200, 8)
+    assert (seen["departures_per_second"], seen["seconds_left"]) == (4.0, 50.0)
+
+
+def test_a_watch_survives_repeated_figures(run_rabbitmq, sleeps, after):
+    _, run = run_rabbitmq
+    sleeps.extend([after(2, lambda: None), interrupt])
+    last_line = run("--watch")[1].splitlines()[-1]
+    assert last_line.endswith("backlog 200, running 8, running includes prefetched tasks, oldest wait unknown")
+
+
+def test_a_broker_that_is_down_is_reported_once_with_a_next_step(run, tmp_path):
+    url = f"redis://127.0.0.1:{free_port()}"
+    (tmp_path / "down").mkdir()
+    backlog = f"backlog: {{celery: celery, url: '{url}'}}"
+    (tmp_path / "down/images.yaml").write_text(POLICY.replace("concurrency: {queue: renders}", backlog))
+    code, _, err = run(f"--policies={tmp_path / 'down'}")
+    (line,) = err.splitlines()
+    assert (code, line.count("backlog:"), line.endswith(f"reachable at {url}")) == (1, 1, True)

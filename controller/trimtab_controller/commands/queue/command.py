@@ -143,11 +143,11 @@ def _show(queues: Queues, names: list[QueueName], clock: Clock, *, as_json: bool
     names = [name for name in names if not (external and queues.is_replaced(name))]
     meter = QueueMeter()
     readings = [queues.open(name).inspect() for name in names]
-    has_backlog = any(summary.has_unmeasured_tasks for summary in external)
-    if has_backlog or any(seen.in_flight or seen.waiting or seen.delayed for seen in readings):
+    unmeasured = [summary for summary in external if summary.has_unmeasured_tasks]
+    if unmeasured or any(seen.in_flight or seen.waiting or seen.delayed for seen in readings):
         for name, seen in zip(names, readings, strict=True):
             meter.summarize(*name, seen)
-        clock.sleep(MEASURE_SECONDS)
+        clock.sleep(max([MEASURE_SECONDS, *(summary.renewal_seconds for summary in unmeasured)]))
         readings = [queues.open(name).inspect() for name in names]
         external = external_queues.read()
     rows = [

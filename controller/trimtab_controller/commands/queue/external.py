@@ -10,17 +10,20 @@ import redis as redis_py
 from trimtab._clock import Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.policy.schema import LoadPolicy
-from trimtab_common.queue_summary import QueueSummary
+from trimtab_common.queue_summary import MIN_COMPLETIONS, QueueSummary
 from trimtab_common.settings import Settings
 from trimtab_controller.clients.bullmq import output_of
 from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.snapshot import known
 from trimtab_controller.observe.backlog import BacklogReader
+from trimtab_controller.observe.backlog.rabbitmq.follower import STATISTICS_SECONDS
 from trimtab_controller.observe.bullmq import BullMqReader
 from trimtab_controller.observe.external_queue import ExternalQueue, QueueReader
 
 BULLMQ = "BullMQ"
 BACKLOG = "backlog"
+READ_SECONDS = 10.0
+"""The least time that all brokers together get for one reading. Each call also has its own timeout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +34,11 @@ class ExternalSummary:
         problem: why it cannot be read; empty if it can.
         deferred: the tasks that are not due, which `backlog` leaves out.
         arrivals_per_second: like the departures, without the tasks that came and went between two readings.
-        oldest_wait_seconds: how long the oldest task has been seen to wait.
+        oldest_wait_seconds: how long the oldest task has waited at least.
+        max_wait_seconds: how long it has waited at most.
+        seconds_left: the time for the backlog at the measured departures, without later arrivals.
+        stranded: the tasks that a worker took, and that no running worker holds.
+        unseen_queues: the names of which the broker shows no task, worker or declaration.
     """
 
     policy: str
@@ -48,11 +55,22 @@ class ExternalSummary:
     oldest_wait_seconds: float | None = None
     why_only_length: str = ""
     warnings: tuple[str, ...] = ()
+    broker: str = "redis"
+    max_wait_seconds: float | None = None
+    seconds_left: float | None = None
+    running_includes_prefetched: bool = False
+    stranded: int | None = None
+    unseen_queues: tuple[str, ...] = ()
 
     @property
     def has_unmeasured_tasks(self) -> bool:
         """Whether a second reading would add the rates and the wait of a backlog."""
         return self.kind != BULLMQ and bool(self.backlog) and not self.why_only_length
+
+    @property
+    def renewal_seconds(self) -> float:
+        """How long the broker may repeat its figures, so that an earlier second reading would measure nothing."""
+        return STATISTICS_SECONDS if self.broker == "rabbitmq" else 0.0
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields of Trimtab's own queues too, as null."""
@@ -78,7 +96,7 @@ class ExternalQueues:
         closing: ExitStack,
     ) -> None:
         self._selected = selected
-        self._timeout_seconds = settings.redis_timeout_seconds
+        self._timeout_seconds = max(settings.redis_timeout_seconds, READ_SECONDS)
         self._clock = clock
         self._readers: dict[str, QueueReader] = {
             BULLMQ: BullMqReader(settings, redis, clock),
@@ -101,32 +119,39 @@ class ExternalQueues:
 def _summarize(policy: LoadPolicy, kind: str, queue: ExternalQueue) -> ExternalSummary:
     """Convert one reading."""
     name = name_external_queues(policy)[kind]
+    summary = ExternalSummary(policy.key, name, kind)
     if kind == BACKLOG and policy.spec.backlog is not None:
-        kind = policy.spec.backlog.kind
+        summary = replace(summary, kind=policy.spec.backlog.kind, broker=policy.spec.backlog.broker)
     jobs = known(queue.jobs)
     if jobs is None:
-        return ExternalSummary(policy.key, name, kind, problem=str(queue.problem))
+        return replace(summary, problem=str(queue.problem))
     backlog = jobs.depth + (queue.paused_jobs or 0)
-    summary = ExternalSummary(policy.key, name, kind, backlog, jobs.in_flight, paused=queue.paused_jobs is not None)
+    summary = replace(summary, backlog=backlog, running=jobs.in_flight, paused=queue.paused_jobs is not None)
     if queue.backlog is None:
         return summary
     return replace(_with_details(summary, queue.backlog), warnings=tuple(queue.warnings.values()))
 
 
 def _with_details(summary: ExternalSummary, view: BacklogView) -> ExternalSummary:
-    """Add what Redis shows of a backlog besides its size."""
+    """Add what the broker shows of a backlog besides its size."""
     summary = replace(
         summary,
         running=view.running,
         prefetched=view.prefetched,
         deferred=view.scheduled,
         oldest_wait_seconds=view.oldest_wait_seconds,
+        max_wait_seconds=view.max_wait_seconds,
         why_only_length=view.why_only_length,
+        running_includes_prefetched=view.running_includes_prefetched,
+        stranded=view.stranded,
+        unseen_queues=view.unseen_queues,
     )
-    if view.flow is None or view.arrived is None:
+    if view.flow is None or view.arrived is None or not view.flow.seconds:
         return summary
+    departures_per_second = view.flow.departed / view.flow.seconds
     return replace(
         summary,
         arrivals_per_second=view.arrived / view.flow.seconds,
-        departures_per_second=view.flow.departed / view.flow.seconds,
+        departures_per_second=departures_per_second,
+        seconds_left=view.waiting / departures_per_second if view.flow.departed >= MIN_COMPLETIONS else None,
     )

@@ -1,6 +1,7 @@
 """The text that `trimtab queue` prints. Names, ids and reasons come from Redis, so none of them is trusted."""
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -65,14 +66,15 @@ def format_summaries(summaries: Sequence[QueueSummary], external: Sequence[Exter
 
 
 def _format_external_row(summary: ExternalSummary) -> tuple[str | None, ...]:
-    """Format the cells of a BullMQ queue or a plain list, whose completions are not read."""
+    """Format the cells of a BullMQ queue or a backlog, whose completions are not read."""
     name = one_line(f"{summary.queue} ({summary.kind})")
     counts = map(_format_count, (summary.backlog, summary.running))
-    return one_line(summary.policy), name, *counts, None, "paused" if summary.paused else None, None
+    time_left = None if summary.seconds_left is None else format_duration(summary.seconds_left)
+    return one_line(summary.policy), name, *counts, None, "paused" if summary.paused else time_left, None
 
 
 def format_external_progress(summary: ExternalSummary) -> str:
-    """Format a BullMQ queue or a plain list as one line of a watch."""
+    """Format a BullMQ queue or a backlog as one line of a watch."""
     counts = f"backlog {_format_count(summary.backlog)}, running {_format_count(summary.running)}"
     details = ["paused"] if summary.paused else _describe_backlog(summary)
     state = summary.problem or "; ".join([", ".join([counts, *details]), *summary.warnings])
@@ -88,16 +90,29 @@ def format_backlog_details(summary: ExternalSummary) -> str:
 
 def _describe_backlog(summary: ExternalSummary) -> list[str]:
     """Say what is known of a backlog's tasks besides their number."""
-    counts = {"prefetched": summary.prefetched, "not due yet": summary.deferred}
+    counts = {"prefetched": summary.prefetched, "not due yet": summary.deferred, "of a lost worker": summary.stranded}
     details = [f"{count:,} {kind}" for kind, count in counts.items() if count]
+    if summary.running and summary.running_includes_prefetched:
+        details.append("running includes prefetched tasks")
+    if summary.unseen_queues:
+        details.append(f"no task, worker or declaration of {', '.join(summary.unseen_queues)} seen; check the name")
     if summary.why_only_length:
         details.append(f"rates and wait unknown: {summary.why_only_length}")
     if summary.backlog and summary.arrivals_per_second is not None:
         details.append(f"arrivals {summary.arrivals_per_second:,.1f}/s")
         details.append(f"departures {summary.departures_per_second:,.1f}/s")
-    if summary.oldest_wait_seconds:
-        details.append(f"oldest wait at least {format_duration(summary.oldest_wait_seconds)}")
+    if summary.backlog and summary.oldest_wait_seconds is not None:
+        details.append(f"oldest wait {_format_wait(summary.oldest_wait_seconds, summary.max_wait_seconds)}")
     return details
+
+
+def _format_wait(min_seconds: float, max_seconds: float | None) -> str:
+    """Format the bounds of a wait. A task from before the first reading may be much older than its lower bound."""
+    if max_seconds is None:
+        return f"unknown (at least {format_duration(min_seconds)})" if min_seconds >= 1 else "unknown"
+    if min_seconds < 1:
+        return f"at most {format_duration(math.ceil(max_seconds))}"
+    return f"{format_duration(math.floor(min_seconds))} to {format_duration(math.ceil(max_seconds))}"
 
 
 def _format_count(count: int | None) -> str:
