@@ -15,7 +15,7 @@ from lab.e2e.verdict import OK, ScalingVerdict
 from lab.task_workers.tasks import APPS, ENVIRONMENT, Tasks, start_producer
 
 GUIDE = ROOT / "docs" / "scale-workers.md"
-GUIDE_STEPS = ("Let workers finish their tasks", "Install the controller", "Enforce the policy")
+GUIDE_STEPS = ("What a GPU worker needs", "Install the controller", "Enforce the policy")
 NAMESPACE = "tasks"
 WORKERS = Deployment("workers", 1, NAMESPACE)
 BROKER = Deployment("broker", 1, NAMESPACE)

@@ -95,16 +95,22 @@ def init(
     installed = not overwrite and (folder / templates.KUSTOMIZATION).exists()
     has_cluster = bool(cluster.ports) or task_workers is not None
     gateway_url = None if has_cluster or installed else gateway.LOCAL_URL
+    problems += _ask_for_rabbitmq_url(fleet, is_installed=installed)
     if fleet and has_cluster and not installed:
         namespace_counts = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(
             ["default"]
         )
         urls = _installation_urls(settings, cluster, fleet, namespace_counts, problems)
         policies = sorted({*files, *(path.name for path in folder.glob("*.yaml"))} - {templates.KUSTOMIZATION})
-        manifests = manifest_copy.relative_manifests(folder)
         served = [service.namespace for service in fleet if service.backlog is None]
         files |= templates.render_installation(
-            policies, manifests, namespace_counts, urls, image, gateway_namespaces=served
+            policies,
+            manifest_copy.relative_manifests(folder),
+            namespace_counts,
+            urls,
+            image,
+            gateway_namespaces=served,
+            with_rabbitmq=_uses_broker(fleet, "rabbitmq"),
         )
         gateway_url = gateway.in_cluster_url(templates.home_namespace(namespace_counts)) if served else None
     files |= objects
@@ -159,6 +165,21 @@ def _find_services(
     return discover_fleet(settings, only, SYSTEM_CLOCK.time(), None, search)
 
 
+def _uses_broker(fleet: Sequence[DiscoveredService], broker: str) -> bool:
+    """Return whether a service's workers take their tasks from this kind of broker."""
+    return any(service.backlog is not None and service.backlog.broker == broker for service in fleet)
+
+
+def _ask_for_rabbitmq_url(fleet: Sequence[DiscoveredService], *, is_installed: bool) -> list[str]:
+    """Say how the controller gets the URL of the management API, whose password `init` must not write."""
+    if not _uses_broker(fleet, "rabbitmq"):
+        return []
+    need = "the controller needs the URL of RabbitMQ's management API, with a user that has the tag `monitoring`"
+    if is_installed:
+        return [f"{need}, in {templates.RABBITMQ_URL_FILE}; see {DOCS}/scale-workers.md#mount-a-url-with-a-password"]
+    return [f"{need}. Store it: {templates.rabbitmq_secret_command(fleet[0].namespace)}"]
+
+
 def _installation_urls(
     settings: Settings,
     cluster: ClusterInventory,
@@ -173,7 +194,7 @@ def _installation_urls(
         urls["TRIMTAB_PROMETHEUS_URL"] = _in_cluster_url("Prometheus", settings.prometheus_url, ports, problems)
     # A Redis elsewhere may belong to another application. Trimtab's own needs its component, which has the password.
     redis = [port for port in cluster.redis() if port.namespace in namespaces and port.service != "trimtab-redis"]
-    has_broker = any(service.backlog is not None for service in fleet)  # a new Redis would not have their tasks
+    has_broker = _uses_broker(fleet, "redis")  # a new Redis would not have their tasks
     if redis or has_broker or urlsplit(settings.redis_url).hostname not in LOCAL_HOSTS:
         urls[templates.REDIS_URL] = _in_cluster_url("Redis", settings.redis_url, redis, problems)
     else:

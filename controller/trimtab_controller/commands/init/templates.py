@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from trimtab._project import DOCS
 from trimtab_common.policy.assumed_slo import TASK_SECONDS
-from trimtab_common.policy.base import Backlog
+from trimtab_common.policy.base import MANAGEMENT_URL_FORMAT, Backlog
 from trimtab_common.policy.quantity import duration_text
 from trimtab_common.policy.roles import Role
 from trimtab_common.policy.scaling import DEFAULT_API_VERSIONS
@@ -21,6 +21,8 @@ from trimtab_controller.observe.prometheus.scrape_detection import round_scrape_
 
 KUSTOMIZATION = "kustomization.yaml"
 REDIS_URL = "TRIMTAB_REDIS_URL"
+RABBITMQ_MOUNT_PATH = "/etc/trimtab/rabbitmq"
+RABBITMQ_URL_FILE = f"{RABBITMQ_MOUNT_PATH}/url"
 PICKER_FLAGS = ("--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls")
 """The picker's flags in the gateway component. A patch replaces the whole argument list, so it must repeat them."""
 MAX_REPLICAS_FACTOR = 2
@@ -80,15 +82,14 @@ spec:
 
 def _render_workers(service: DiscoveredService, backlog: Backlog) -> str:
     """Render the sections for task workers. Scaling is all that Trimtab does for them, so it is turned on."""
-    queues = f"{backlog.kind}: [{', '.join(map(scalar, backlog.names))}]"
     sections = f"""\
-  backlog: {{{queues}}}  # add `url` if the broker is not the controller's Redis
+  backlog: {_render_backlog(backlog)}
   slo: {{latency: {duration_text(TASK_SECONDS)}}}  # how long a task may wait
 """
     if service.scaler is not None or service.workload is None:
         return sections + _render_scaling(service, cluster_known=True)
     kind, name = service.workload
-    longest_task = ", which must exceed the longest task" if backlog.kind == "list" else ""
+    longest_task = ", which must exceed the longest task" if backlog.why_running_tasks_are_hidden else ""
     return f"""{sections}\
   scaling:  # Trimtab creates an HPA
     scaleTargetRef: {{kind: {kind}, name: {scalar(name)}}}
@@ -96,6 +97,14 @@ def _render_workers(service: DiscoveredService, backlog: Backlog) -> str:
     maxReplicas: {MAX_REPLICAS_FACTOR * (service.instances or 1)}  # set as many as you have room for
     # idleAfter: 30m  # with minReplicas: 0, stop every worker after this idle time{longest_task}
 """
+
+
+def _render_backlog(backlog: Backlog) -> str:
+    """Render the value of a policy's `backlog`, with a comment on its broker."""
+    queues = f"{backlog.kind}: [{', '.join(map(scalar, backlog.names))}]"
+    if backlog.broker == "rabbitmq":
+        return f"{{{queues}, broker: rabbitmq, urlFile: {backlog.urlFile}}}  # from the Secret trimtab-rabbitmq"
+    return f"{{{queues}}}  # add `url` if the broker is not the controller's Redis"
 
 
 def _render_without_metrics(service: DiscoveredService) -> str:
@@ -253,13 +262,15 @@ def render_installation(
     image: str,
     *,
     gateway_namespaces: Sequence[str] = (),
+    with_rabbitmq: bool = False,
 ) -> dict[str, str]:
     """Render the kustomize files that install Trimtab with these policies; return their contents by path.
 
     Args:
         namespaces: the number of services in each namespace. The controller gets RBAC for all of them.
-        urls: the controller's environment. Without a Redis URL, the gateway comes with a Redis.
+        urls: the controller's environment. Without a Redis URL, the installation runs a Redis.
         gateway_namespaces: the namespaces whose policies the gateway serves; empty to install no gateway.
+        with_rabbitmq: whether to mount the Secret with the URL of RabbitMQ's management API.
     """
     home = home_namespace(namespaces)
     others = [name for name, _ in namespaces.most_common() if name != home]
@@ -296,14 +307,12 @@ transformers:
               - name: trimtab
 {_render_env(urls)}"""
     }
+    if with_rabbitmq:
+        files[KUSTOMIZATION] += _render_rabbitmq_mount(home)
     if gateway_namespaces:
         files[KUSTOMIZATION] += _render_gateway(manifests, home, gateway_namespaces, urls.get(REDIS_URL, ""))
     else:
-        files[KUSTOMIZATION] += f"""\
-# If Redis needs a password, store it, and uncomment the last line:
-#   kubectl create secret generic trimtab-redis -n {home} --from-file=password=FILE
-# components: [{scalar(f"{manifests}/components/redis-password")}]
-"""
+        files[KUSTOMIZATION] += _render_redis_component(manifests, home, has_redis=REDIS_URL in urls)
     for namespace in others:
         roles = [f"../{manifests}/managed-namespace"]
         if namespace in gateway_namespaces:
@@ -330,6 +339,38 @@ def _render_env(variables: Mapping[str, str]) -> str:
 def redis_secret_command(home: str) -> str:
     """Return the command that creates the password for components/redis."""
     return f'kubectl create secret generic trimtab-redis -n {home} --from-literal=password="$(openssl rand -hex 24)"'
+
+
+def rabbitmq_secret_command(home: str) -> str:
+    """Return the command that stores the URL of RabbitMQ's management API."""
+    return f"kubectl create secret generic trimtab-rabbitmq -n {home} --from-literal=url={MANAGEMENT_URL_FORMAT}"
+
+
+def _render_rabbitmq_mount(home: str) -> str:
+    """Render the end of the controller's patch. The Secret is optional, so that the controller can report its lack."""
+    return f"""\
+                volumeMounts:
+                  - {{ name: rabbitmq, mountPath: {RABBITMQ_MOUNT_PATH}, readOnly: true }}
+            volumes:
+              - {{ name: rabbitmq, secret: {{ secretName: trimtab-rabbitmq, optional: true }} }}
+# Store the URL of RabbitMQ's management API, with a user that has the tag `monitoring`:
+#   {rabbitmq_secret_command(home)}
+"""
+
+
+def _render_redis_component(manifests: str, home: str, *, has_redis: bool) -> str:
+    """Render the `components` of an installation without a gateway: a Redis, or the offer of a password for one."""
+    if has_redis:
+        return f"""\
+# If Redis needs a password, store it, and uncomment the last line:
+#   kubectl create secret generic trimtab-redis -n {home} --from-file=password=FILE
+# components: [{scalar(f"{manifests}/components/redis-password")}]
+"""
+    return f"""\
+# redis: runs a Redis for the controller's state, since none was found. Create its password:
+#   {redis_secret_command(home)}
+components: [{scalar(f"{manifests}/components/redis")}]
+"""
 
 
 def _render_gateway(manifests: str, home: str, namespaces: Sequence[str], redis_url: str) -> str:

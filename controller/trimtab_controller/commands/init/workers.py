@@ -8,17 +8,23 @@ from pydantic import ValidationError
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import ConfigError
 from trimtab_common.kubernetes.client import KubeApi, list_or_empty, resource_path
-from trimtab_common.policy.base import Backlog
+from trimtab_common.policy.base import KINDS_BY_BROKER, Backlog
 from trimtab_common.settings import Settings
 from trimtab_controller.commands.init import operators
 from trimtab_controller.commands.init.discovery import DiscoveredService, ModelServer
 from trimtab_controller.commands.init.gpu_workloads import NO_METRICS
+from trimtab_controller.commands.init.templates import RABBITMQ_URL_FILE
 from trimtab_controller.observe.kubernetes.cluster_inventory import ClusterInventory, Workload, read_cluster
 from trimtab_controller.observe.kubernetes.tick_reader import PLURALS
 
-WORKERS_HINT = "for Celery, RQ, Dramatiq or other workers of a Redis list, pass --workers"
+WORKERS_HINT = "for Celery, RQ, Dramatiq or other workers of a queue, pass --workers"
 DEFAULT_GRACE_SECONDS = 30
 """Kubernetes' default `terminationGracePeriodSeconds`."""
+_PREFETCH_SETTINGS = {
+    "celery": "set worker_prefetch_multiplier=1, because RabbitMQ ignores --disable-prefetch",
+    "dramatiq": "set the environment variable dramatiq_queue_prefetch to the threads of one process",
+    "queue": "set each consumer's prefetch count (basic.qos) to the tasks that it runs at once",
+}
 
 
 class TaskWorkers(NamedTuple):
@@ -29,25 +35,42 @@ class TaskWorkers(NamedTuple):
     backlog: Backlog
 
 
-def parse_flags(name: str | None, namespaces: Sequence[str], queues: Mapping[str, str | None]) -> TaskWorkers | None:
+def parse_flags(
+    name: str | None, namespaces: Sequence[str], queues: Mapping[str, str | None], broker: str | None
+) -> TaskWorkers | None:
     """Return the workers that the flags name, if any; raise `ConfigError` if the flags are incomplete or invalid.
 
     Args:
         queues: the value of the flag for each kind of queue: names with commas between them, or None.
     """
-    given = {kind: [each.strip() for each in names.split(",")] for kind, names in queues.items() if names is not None}
-    if name is None and not given:
+    given = {kind: names for kind, names in queues.items() if names is not None}
+    if name is None and broker is None and not given:
         return None
     if not name or len(given) != 1:
         flags = ", ".join(f"--{kind}" for kind in queues)
         raise ConfigError(f"pass both --workers and one of {flags}, as in: --workers=workers --celery=celery")
     if len(namespaces) > 1:
         raise ConfigError("--workers names one workload, so pass only its --namespace")
-    try:
-        backlog = Backlog.model_validate(given)
-    except ValidationError as error:
-        raise ConfigError(f"invalid queue names in --{next(iter(given))}: {error.errors()[0]['msg']}") from error
+    ((kind, names),) = given.items()
+    backlog = _parse_backlog(kind, names, "redis" if broker is None else broker.lower())
     return TaskWorkers(namespaces[0] if namespaces else "default", name, backlog)
+
+
+def _parse_backlog(kind: str, names: str, broker: str) -> Backlog:
+    """Translate the flags into a policy's section; raise `ConfigError` if they do not go together."""
+    if broker not in KINDS_BY_BROKER:  # Celery's flag of this name takes a URL, so the value may hold a password
+        raise ConfigError(f"--broker must be {' or '.join(KINDS_BY_BROKER)}; it takes no URL")
+    if kind not in KINDS_BY_BROKER[broker]:
+        needed = next(other for other, kinds in KINDS_BY_BROKER.items() if kind in kinds)
+        flags = ", ".join(f"--{each}" for each in KINDS_BY_BROKER[broker])
+        raise ConfigError(f"--{kind} needs --broker={needed}; with {broker}, pass one of {flags}")
+    section: dict[str, object] = {kind: [each.strip() for each in names.split(",")], "broker": broker}
+    if broker == "rabbitmq":
+        section["urlFile"] = RABBITMQ_URL_FILE
+    try:
+        return Backlog.model_validate(section)
+    except ValidationError as error:
+        raise ConfigError(f"invalid queue names in --{kind}: {error.errors()[0]['msg']}") from error
 
 
 def find_service(
@@ -89,7 +112,9 @@ def find_service(
         return cluster, [], problems
     if service.replicas_conflict:
         return cluster, [], problems
-    return cluster, [service], problems + _check_grace_period(workload, specs[workload])
+    spec = specs[workload]
+    problems += [*_check_grace_period(workload, spec), *_check_beat(spec), *_advise_on_prefetch(workers.backlog)]
+    return cluster, [service], problems
 
 
 def _list_workloads(kube: KubeApi, namespace: str, deadline: Deadline) -> dict[Workload, Mapping[str, Any]]:
@@ -108,3 +133,20 @@ def _check_grace_period(workload: Workload, spec: Mapping[str, Any]) -> list[str
         return []
     fix = f"if a task can take longer, raise terminationGracePeriodSeconds in {' '.join(workload)}"
     return [f"a scale-down gives running tasks {seconds} s to finish; {fix}"]
+
+
+def _check_beat(spec: Mapping[str, Any]) -> list[str]:
+    """Warn if a Celery worker also sends the periodic tasks."""
+    for container in spec["template"]["spec"].get("containers", ()):
+        words = " ".join([*container.get("command", ()), *container.get("args", ())]).split()  # perhaps `sh -c`
+        if "worker" in words and not {"-B", "--beat"}.isdisjoint(words[words.index("worker") :]):
+            harm = "each replica sends the periodic tasks, and a sleeping fleet sends none"
+            return [f"with `celery worker -B`, {harm}; run `celery beat` in its own Deployment"]
+    return []
+
+
+def _advise_on_prefetch(backlog: Backlog) -> list[str]:
+    """Say how to keep waiting tasks in RabbitMQ, where they can be counted. Only the workers' code has the setting."""
+    if backlog.broker != "rabbitmq":
+        return []
+    return [f"prefetched tasks add no replica; unless tasks are short, {_PREFETCH_SETTINGS[backlog.kind]}"]

@@ -9,7 +9,7 @@ from support.fake_kube import StubKube
 from support.objects import deployment
 from support.pages import ROOT
 
-from lab.manual import BLOCK, find_commands
+from lab.manual import BLOCK, find_commands, read_section
 from trimtab_common.policy.load import load_paths
 from trimtab_controller import cli
 from trimtab_controller.commands.init import command
@@ -51,16 +51,36 @@ def written_spec():
     return spec
 
 
+def kustomization():
+    return yaml.safe_load(Path("fleet/kustomization.yaml").read_text())
+
+
+def patched_pod(patch):
+    return yaml.safe_load(patch["patch"])["spec"]["template"]["spec"]
+
+
 def controller_variables():
-    (patch,) = yaml.safe_load(Path("fleet/kustomization.yaml").read_text())["patches"]
-    (container,) = yaml.safe_load(patch["patch"])["spec"]["template"]["spec"]["containers"]
+    (patch,) = kustomization()["patches"]
+    (container,) = patched_pod(patch)["containers"]
     return {each["name"]: each["value"] for each in container["env"]}
 
 
-def test_the_guides_command_writes_the_guides_policy_and_a_controller_without_a_gateway(capsys):
-    (line,) = (each for each in find_commands((ROOT / GUIDE).read_text()) if each.startswith("trimtab init"))
+def guides_section(heading):
+    return read_section((ROOT / GUIDE).read_text(), heading)
+
+
+def guides_yaml(heading):
+    return yaml.safe_load(dict(BLOCK.findall(guides_section(heading)))["yaml"])
+
+
+def run_guides_init(heading):
+    (line,) = (each for each in find_commands(guides_section(heading)) if each.startswith("trimtab init"))
     assert cli.main(line.split()[1:]) == 0
-    shown = yaml.safe_load(dict(BLOCK.findall((ROOT / GUIDE).read_text()))["yaml"])
+
+
+def test_the_guides_command_writes_the_guides_policy_and_a_controller_without_a_gateway(capsys):
+    run_guides_init("Install the controller")
+    shown = guides_yaml("Enforce the policy")
     shown["spec"]["scaling"]["maxReplicas"] = 6
     assert yaml.safe_load(Path("fleet/tasks.workers.yaml").read_text()) == shown
     assert controller_variables() == {"TRIMTAB_REDIS_URL": "redis://broker.tasks:6379/0"}
@@ -145,7 +165,11 @@ def test_a_search_that_finds_nothing_names_the_flag_for_workers(capsys):
         ("--workers=workers", 2, "pass both --workers and one of --celery"),
         ("--celery=celery", 2, "pass both --workers and one of --celery"),
         ("--workers=workers --celery=a --rq=b", 2, "pass both --workers and one of --celery"),
-        ("--workers=workers --celery=a,", 2, "invalid queue names in --celery"),
+        ("--workers=workers --celery=,", 2, "invalid queue names in --celery"),
+        ("--broker=rabbitmq", 2, "pass both --workers and one of --celery"),
+        ("--workers=workers --queue=a", 2, "--queue needs --broker=rabbitmq"),
+        ("--workers=workers --rq=a --broker=rabbitmq", 2, "--rq needs --broker=redis"),
+        ("--workers=workers --celery=a --broker=amqp://a:b@c", 2, "must be redis or rabbitmq; it takes no URL\n"),
         ("-n a -n b --workers=workers --celery=a", 2, "only its --namespace"),
         ("--workers=workers --celery=a --scaled-object", 2, "does not apply to --workers"),
     ],
@@ -160,3 +184,59 @@ def test_a_password_in_the_brokers_url_is_neither_written_nor_printed(capsys):
     assert cli.main(["init", *CELERY, "--redis-url=redis://:hunter2@broker.tasks:6379/1"]) == 0
     assert controller_variables() == {"TRIMTAB_REDIS_URL": "redis://broker.tasks:6379/1"}
     assert "hunter2" not in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(
+    ("container", "warns"),
+    [
+        pytest.param({"command": ["celery", "worker"], "args": ["--beat"]}, True, id="an argument"),
+        pytest.param({"command": ["sh", "-c", "exec celery -A shop worker -B"]}, True, id="a shell"),
+        pytest.param({"command": ["python", "-B", "-m", "celery", "worker"]}, False, id="Python's own -B"),
+        pytest.param({"command": ["celery", "beat"]}, False, id="beat alone"),
+        pytest.param({}, False, id="the image's command"),
+    ],
+)
+def test_init_warns_of_an_embedded_beat(kube, capsys, container, warns):
+    kube.answers[f"{APPS}/deployments/workers"]["spec"]["template"]["spec"]["containers"][0] |= container
+    cli.main(["init", *CELERY])
+    assert ("run `celery beat` in its own Deployment" in capsys.readouterr().err) is warns
+
+
+@pytest.mark.parametrize(
+    ("kind", "setting"),
+    [("celery", "worker_prefetch_multiplier=1"), ("dramatiq", "dramatiq_queue_prefetch"), ("queue", "basic.qos")],
+)
+def test_workers_on_rabbitmq_get_advice_on_prefetch(capsys, kind, setting):
+    assert cli.main(["init", "-n", "tasks", "--workers=workers", f"--{kind}=a,b", "--broker=RabbitMQ"]) == 0
+    backlog = written_spec().backlog
+    assert (backlog.kind, backlog.names, backlog.broker) == (kind, ("a", "b"), "rabbitmq")
+    assert setting in capsys.readouterr().err
+    assert ("the longest task" in Path("fleet/tasks.workers.yaml").read_text()) is (kind == "celery")
+
+
+def test_the_guides_secrets_are_those_that_an_installation_for_rabbitmq_needs(kube, capsys):
+    kube.answers["/api/v1/services"] = {"items": []}
+    run_guides_init("Use RabbitMQ")
+    (patch,) = kustomization()["patches"]
+    pod = patched_pod(patch)
+    assert pod == patched_pod(guides_yaml("Mount a URL with a password")[0])
+    assert written_spec().backlog.urlFile == f"{pod['containers'][0]['volumeMounts'][0]['mountPath']}/url"
+    (component,) = kustomization()["components"]
+    assert Path("fleet", component, "redis.yaml").exists()
+    secrets = [each for each in find_commands(guides_section("Use RabbitMQ")) if "create secret" in each]
+    warnings = capsys.readouterr().err
+    assert len(secrets) == 2
+    assert all(each in warnings and each in Path("fleet/kustomization.yaml").read_text() for each in secrets)
+
+
+def test_an_existing_redis_keeps_the_state_of_workers_on_rabbitmq():
+    cli.main(["init", *CELERY, "--broker=rabbitmq"])
+    assert controller_variables() == {"TRIMTAB_REDIS_URL": "redis://broker.tasks:6379/0"}
+    assert "components" not in kustomization()
+
+
+def test_an_existing_installation_is_told_to_mount_the_url(capsys):
+    cli.main(["init", *CELERY])
+    assert "RabbitMQ" not in capsys.readouterr().err
+    cli.main(["init", *CELERY, "--broker=rabbitmq"])
+    assert "#mount-a-url-with-a-password" in capsys.readouterr().err
