@@ -48,6 +48,14 @@ class Tasks:
         """Let a task without a duration end."""
         (self._folder / f"finish-{number}").touch()
 
+    def begin_loading(self, pod: str) -> None:
+        """Keep a worker that starts after this call from connecting to its broker, until `end_loading`."""
+        (self._folder / f"loading-{pod}").touch()
+
+    def end_loading(self, pod: str) -> None:
+        """Let a worker connect to its broker."""
+        (self._folder / f"loading-{pod}").unlink()
+
     def running(self) -> dict[int, str]:
         """Return the pod of each task that has started and not ended."""
         pods = {}
@@ -72,11 +80,11 @@ class Tasks:
 
 
 @contextmanager
-def start_producer(framework: str, redis_url: str, folder: Path) -> Iterator[Tasks]:
-    """Start a framework's producer. The workers must share `folder` with it."""
+def start_producer(app: str, broker_url: str, folder: Path) -> Iterator[Tasks]:
+    """Start the producer of `apps/APP_app.py`. The workers must share `folder` with it."""
     folder.mkdir(exist_ok=True)
-    variables = {"REDIS_URL": redis_url, "TASK_FOLDER": str(folder), "PYTHONPATH": str(APPS)}
-    argv: list[str | Path] = [PYTHON, "-m", "produce", framework]
+    variables = {"BROKER_URL": broker_url, "TASK_FOLDER": str(folder), "PYTHONPATH": str(APPS)}
+    argv: list[str | Path] = [PYTHON, "-m", "produce", app]
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, stdin=pipe, stdout=pipe, bufsize=0, env=variables) as producer:  # noqa: S603 - our own
         yield Tasks(producer, folder, variables)

@@ -3,14 +3,15 @@
 The workers run in real time, so a task lasts until the test finishes it, and the test waits for them between ticks.
 """
 
-import base64
 import itertools
 import json
 import signal
-from dataclasses import dataclass
+from collections import Counter
+from dataclasses import asdict, dataclass, replace
 
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import deployment
+from support.task_brokers import RabbitMqBroker, RedisBroker
 from support.virtual_controller import Controller, Log
 from support.virtual_scheduler import run_apscheduler_on
 
@@ -29,6 +30,8 @@ START = 1_750_000_000.0
 INTERVAL_SECONDS = 15
 MAX_TICKS = 240
 """An hour, after which a test stops waiting for the controller."""
+HEARTBEAT_SECONDS = 0.05
+"""Each tick waits for Celery's next heartbeat."""
 NAMESPACE = "tasks"
 NAME = "workers"
 RQ_STOPPED_TEXT = "unsubscribing from channel"
@@ -36,21 +39,50 @@ RQ_STOPPED_TEXT = "unsubscribing from channel"
 
 
 @dataclass(frozen=True)
-class Framework:
-    """How to start a worker, and the line that it logs once it is ready. `slots` are its tasks at once."""
+class Workers:
+    """How to start a worker.
 
+    Args:
+        app: its module in `lab/task_workers/apps/`, without the suffix.
+        slots: the tasks that it runs at once.
+        ready_text: what it logs once it consumes.
+        prefetch: the tasks that it holds, including those that run; None unless it acknowledges them at their end.
+        load_ticks: for how long a new pod is Ready before it consumes.
+    """
+
+    kind: str
+    app: str
     queue: str
     arguments: str
     slots: int
     ready_text: str
+    prefetch: int | None = None
+    load_ticks: int = 0
 
 
-# Only the concurrency is set, because its default depends on the machine. A pod would have its own host name.
-FRAMEWORKS = {
-    "celery": Framework("celery", "celery -A celery_app worker -c 2 -l INFO --hostname=celery@{pod}", 2, " ready."),
-    "rq": Framework("default", "rq.cli worker --url={url}", 1, "Listening on"),
-    "dramatiq": Framework("default", "dramatiq dramatiq_app --processes=1 --threads=2", 2, "Worker process is ready"),
-}
+# The concurrency is set because its default depends on the machine. A pod would have its own host name.
+# Gossip would make every worker process all the others' frequent heartbeats, and mingling delays its start.
+CELERY = Workers(
+    kind="celery",
+    app="celery",
+    queue="celery",
+    arguments="celery -A {app}_app worker -c {slots} -l INFO --hostname=celery@{pod} --without-gossip --without-mingle",
+    slots=2,
+    ready_text=" ready.",
+)
+SLOW_CELERY_ACKS_LATE = replace(CELERY, app="celery_acks_late", slots=4, prefetch=4, load_ticks=3)
+RQ = Workers(
+    kind="rq", app="rq", queue="default", arguments="rq.cli worker --url={url}", slots=1, ready_text="Listening on"
+)
+DRAMATIQ = Workers(
+    kind="dramatiq",
+    app="dramatiq",
+    queue="default",
+    arguments="dramatiq {app}_app --processes=1 --threads={slots}",
+    slots=2,
+    ready_text="Worker process is ready",
+    prefetch=4,
+)
 
 
 class _RouterWithDiscovery(Router):
@@ -61,37 +93,61 @@ class _RouterWithDiscovery(Router):
 
 
 class TaskFleet:
-    """A Deployment of one worker at first, under a policy with only a backlog and these `scaling` fields.
+    """A Deployment of workers, under a policy with only a backlog and these `scaling` fields.
+
+    It starts with `minReplicas` pods, or one, which have loaded their model. The broker is Redis unless a
+    `virtual_host` of RabbitMQ is given.
 
     Attributes:
         pods: the process of each pod, oldest first.
         interrupted: the tasks that ran when their pod got SIGTERM.
     """
 
-    def __init__(self, kind, scaling, folder, monkeypatch, stack):
-        self.framework = FRAMEWORKS[kind]
+    def __init__(self, workers, scaling, folder, monkeypatch, stack, *, virtual_host=None):
+        self.workers = workers
         self.clock = VirtualClock(START)
         self.pods = {}
         self.interrupted = set()
         self._folder = folder
         self._stack = stack
         self._pod_numbers = itertools.count()
+        self._loaded_at = {}
+        """For each pod that does not consume yet, when it will."""
         self._redis = stack.enter_context(RedisServer.start(folder / "redis"))
-        self.tasks = stack.enter_context(start_producer(kind, self._redis.url, folder / "tasks"))
+        self._broker = RedisBroker(self._redis) if virtual_host is None else RabbitMqBroker(virtual_host, folder)
+        self.tasks = stack.enter_context(start_producer(workers.app, self._broker.url, folder / "tasks"))
 
         run_apscheduler_on(self.clock, monkeypatch)
         for module in ("store", "ownership"):
             monkeypatch.setattr(f"lab.cluster.emulator.{module}.now", self._timestamp)
         self._store = Store()
         self._store.create("namespaces", "", {"metadata": {"name": NAMESPACE}}, "test")
-        self._store.create("deployments", NAMESPACE, deployment(NAME, 1), "test")
-        self._reconcile()
-        self._controller = self._start_controller({kind: self.framework.queue}, scaling)
+        self._store.create("deployments", NAMESPACE, deployment(NAME, scaling["minReplicas"] or 1), "test")
+        self._reconcile(load_ticks=0)
+        self._broker.wait_until_current(workers, self.tasks, self.consumers)
+        self._controller = self._start_controller({workers.kind: workers.queue, **self._broker.backlog_fields}, scaling)
+
+    @property
+    def consumers(self):
+        """The pods that have loaded their model."""
+        return self.pods.keys() - self._loaded_at.keys()
+
+    @property
+    def problems(self):
+        """The problems that the controller has logged."""
+        return self._controller.lines("problem")
+
+    def describe(self):
+        """Return the controller's decisions and its last reading, for a failure's message."""
+        decisions = [line["sentence"] for line in self._controller.lines("decision")]
+        reading = self._controller.app.metrics.history.services[f"{NAMESPACE}/{NAME}"].last.service.backlog
+        return "\n".join([f"{len(self.pods)} pods after:", *decisions, str(reading)])
 
     def tick(self):
         """Let the controller evaluate once, and start or stop workers as Kubernetes would."""
+        self._broker.wait_until_current(self.workers, self.tasks, self.consumers)
         self.clock.advance(INTERVAL_SECONDS)
-        self._reconcile()
+        self._reconcile(self.workers.load_ticks)
 
     def run_until(self, condition, before_tick=lambda: None):
         """Run ticks until the condition holds."""
@@ -100,9 +156,7 @@ class TaskFleet:
                 return
             before_tick()
             self.tick()
-        raise AssertionError(
-            f"still {len(self.pods)} pods; the last plan: {self._controller.last_plan('tasks/workers')}"
-        )
+        raise AssertionError(self.describe())
 
     def finish_running_tasks(self):
         """End the tasks that run now, and wait for that."""
@@ -112,27 +166,14 @@ class TaskFleet:
         """End every task as soon as it starts, and wait for that."""
         self._finish(self.tasks.unfinished())
 
-    def occupy_each_pod(self):
-        """Give each pod of an idle fleet one running task."""
-        while set(self.tasks.running().values()) != set(self.pods):
-            busy_pods = set(self.tasks.running().values())
+    def occupy(self, pod):
+        """Give one pod of an idle fleet a running task. The broker chooses the pod, so other tasks may be needed."""
+        while pod not in self.tasks.running().values():
             number = self.tasks.submit()
-            if eventually(lambda number=number: self.tasks.running().get(number)) in busy_pods:
-                self._finish({number})
-
-    def wait_for_heartbeats(self):
-        """Wait until each Celery worker has published a new heartbeat, as it would during a real tick."""
-        silent_pods = set(self.pods)
-        with self._redis.client() as client, client.pubsub(ignore_subscribe_messages=True) as subscription:
-            subscription.subscribe("/0.celeryev/worker.heartbeat")
-
-            def have_all_reported():
-                if message := subscription.get_message():
-                    event = json.loads(base64.b64decode(json.loads(message["data"])["body"]))
-                    silent_pods.discard(event["hostname"].removeprefix("celery@"))
-                return not silent_pods
-
-            eventually(have_all_reported)
+            other_pod = eventually(lambda number=number: self.tasks.running().get(number))
+            if other_pod != pod and Counter(self.tasks.running().values())[other_pod] == self.workers.slots > 1:
+                self._finish({number})  # a full worker could prefetch the next task, and not start it
+        self._finish({number for number, its_pod in self.tasks.running().items() if its_pod != pod})
 
     def _finish(self, numbers):
         for number in numbers:
@@ -164,7 +205,7 @@ class TaskFleet:
         self.clock.advance(INTERVAL_SECONDS / 2)  # the test acts between ticks
         return controller
 
-    def _reconcile(self):
+    def _reconcile(self, load_ticks):
         """Follow the HPA's minimum, since its placeholder metric asks for none. An HPA leaves zero replicas alone."""
         replicas = self._store.get("deployments", NAMESPACE, NAME)["spec"]["replicas"]
         if replicas and (hpa := self._store.find("horizontalpodautoscalers", NAMESPACE, NAME)):
@@ -173,18 +214,23 @@ class TaskFleet:
             status = {"currentReplicas": replicas, "desiredReplicas": replicas}
             self._store.set_status("horizontalpodautoscalers", NAMESPACE, NAME, status)
         while len(self.pods) < replicas:
-            self._start_pod(f"{NAME}-{next(self._pod_numbers)}")
+            self._start_pod(f"{NAME}-{next(self._pod_numbers)}", load_ticks)
         while len(self.pods) > replicas:
             self._stop_pod(*self.pods.popitem())
+        for name in [name for name, at in self._loaded_at.items() if at <= self.clock.time()]:
+            self._end_loading(name)
         self._store.set_status("deployments", NAMESPACE, NAME, {"replicas": replicas, "readyReplicas": replicas})
 
-    def _start_pod(self, name):
-        command = [str(PYTHON), "-m", *self.framework.arguments.format(pod=name, url=self._redis.url).split()]
-        log = self._folder / f"{name}.log"
-        variables = {**self.tasks.variables, "HOSTNAME": name, "TMPDIR": str(self._folder)}
-        self.pods[name] = Process.start(name, command, log=log, env=variables, folder=self._folder)
+    def _start_pod(self, name, load_ticks):
+        """Start a worker. Its pod has no readiness probe, so it is Ready while the model loads."""
+        self.tasks.begin_loading(name)
+        self._loaded_at[name] = self.clock.time() + load_ticks * INTERVAL_SECONDS
+        arguments = self.workers.arguments.format(**asdict(self.workers), pod=name, url=self._broker.url)
+        command = [str(PYTHON), "-m", *arguments.split()]
+        variables = {"HOSTNAME": name, "TMPDIR": str(self._folder), "HEARTBEAT_SECONDS": str(HEARTBEAT_SECONDS)}
+        env = self.tasks.variables | variables
+        self.pods[name] = Process.start(name, command, log=self._folder / f"{name}.log", env=env, folder=self._folder)
         self._stack.callback(self.pods[name].kill)
-        self.pods[name].wait_ready(lambda: self.framework.ready_text in log.read_text(), PATIENCE_SECONDS)
 
         owner = {"apiVersion": "apps/v1", "kind": "Deployment", "name": NAME, "controller": True}
         metadata = {"name": name, "labels": {"app": NAME}, "ownerReferences": [owner]}
@@ -194,8 +240,15 @@ class TaskFleet:
         status = {"phase": "Running", "podIP": f"127.0.1.{len(self.pods)}", "conditions": [ready]}
         self._store.set_status("pods", NAMESPACE, name, status)
 
+    def _end_loading(self, name):
+        del self._loaded_at[name]
+        self.tasks.end_loading(name)
+        process = self.pods[name]
+        process.wait_ready(lambda: self.workers.ready_text in process.log.read_text(), PATIENCE_SECONDS)
+
     def _stop_pod(self, name, process):
         """Send SIGTERM, and let the pod's tasks end within its grace period."""
+        self._loaded_at.pop(name, None)
         process.signal(signal.SIGTERM)
 
         def has_stopped():

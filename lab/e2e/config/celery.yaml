@@ -17,7 +17,7 @@ spec:
           env:
             - { name: PYTHONPATH, value: "/app:/packages" }
             - { name: PYTHONPYCACHEPREFIX, value: /bytecode }
-            - { name: REDIS_URL, value: "redis://broker:6379/0" }
+            - { name: BROKER_URL, value: "redis://broker:6379/0" }
             - { name: TASK_FOLDER, value: /tasks }
           volumeMounts:
             - { name: app, mountPath: /app, readOnly: true }

@@ -3,10 +3,13 @@
 import os
 
 import dramatiq
+from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from dramatiq.brokers.redis import RedisBroker
 from task import work
 
-dramatiq.set_broker(RedisBroker(url=os.environ["REDIS_URL"]))
+URL = os.environ["BROKER_URL"]
+
+dramatiq.set_broker(RabbitmqBroker(url=URL, confirm_delivery=True) if URL.startswith("amqp") else RedisBroker(url=URL))
 actor = dramatiq.actor(work)
 
 

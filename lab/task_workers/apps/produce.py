@@ -1,4 +1,4 @@
-"""Enqueue a task for each line of JSON on standard input, and confirm it with an empty line. usage: FRAMEWORK"""
+"""Enqueue a task for each line of JSON on standard input, and confirm it with an empty line. usage: APP"""
 
 import json
 import sys

@@ -6,7 +6,7 @@ from redis import Redis
 from rq import Queue
 from task import work
 
-queue = Queue(connection=Redis.from_url(os.environ["REDIS_URL"]))
+queue = Queue(connection=Redis.from_url(os.environ["BROKER_URL"]))
 
 
 def submit(number: int, seconds: float | None) -> None:

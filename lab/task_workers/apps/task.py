@@ -1,4 +1,7 @@
-"""The task that every framework runs. It logs its start and its end in the folder `TASK_FOLDER`."""
+"""The task that every framework runs. It logs its start and its end in the folder `TASK_FOLDER`.
+
+Importing this module stands for loading a model.
+"""
 
 import json
 import os
@@ -20,6 +23,15 @@ def work(number: int, seconds: float | None) -> None:
     _log("end", number)
 
 
+def _load_model() -> None:
+    """Wait while the producer keeps this pod loading."""
+    while (FOLDER / f"loading-{os.environ.get('HOSTNAME')}").exists():
+        time.sleep(POLL_SECONDS)
+
+
 def _log(event: str, number: int) -> None:
     with (FOLDER / "tasks.jsonl").open("a") as log:
         log.write(json.dumps({"event": event, "number": number, "pod": os.environ["HOSTNAME"]}) + "\n")
+
+
+_load_model()
