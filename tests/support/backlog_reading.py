@@ -16,14 +16,16 @@ from trimtab_controller.observe.backlog import BacklogReader
 
 START = 1_800_000_000.0
 TICK_SECONDS = 15.0
-URGENT = "celery\x06\x163"
+SEPARATOR = "\x06\x16"
+URGENT = f"celery{SEPARATOR}3"
 HEARTBEATS = "/0.celeryev/worker.heartbeat"
+ONLINE = "/0.celeryev/worker.online"
 
 
-def backlog_policy(backlog, *, sleeps=False):
+def backlog_policy(backlog, *, sleeps=False, name="workers"):
     scaling = {"scaleTargetRef": {"name": "workers"}} | ({"minReplicas": 0, "idleAfter": "5m"} if sleeps else {})
     spec = {"backlog": backlog, "slo": {"latency": "1m"}, "scaling": scaling}
-    metadata = {"name": "workers", "namespace": "models"}
+    metadata = {"name": name, "namespace": "models"}
     return LoadPolicy.model_validate(
         {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec}
     )
@@ -47,6 +49,11 @@ class Ticks:
         assert queue.problem is None
         return queue.backlog
 
+    def running(self, after=TICK_SECONDS):
+        """The running tasks by worker, as its heartbeat gives them."""
+        heartbeats = self.read(after).workers.heartbeats
+        return None if heartbeats is None else {worker: report.running for worker, report in heartbeats.items()}
+
     def flow(self):
         """The arrivals and the departures."""
         view = self.view()
@@ -54,9 +61,12 @@ class Ticks:
 
 
 @contextlib.contextmanager
-def reading(url, backlog, *, sleeps=False, text=True):
+def reading(url, backlog, *, sleeps=False, text=True, watches=True):
     settings = Settings(redis_url=url, redis_timeout_seconds=PATIENCE_SECONDS)
-    with connect(settings, text=text) as client, contextlib.closing(BacklogReader(settings, client)) as reader:
+    with (
+        connect(settings, text=text) as client,
+        contextlib.closing(BacklogReader(settings, client, watches=watches)) as reader,
+    ):
         yield Ticks(reader, backlog_policy(backlog, sleeps=sleeps))
 
 
@@ -64,14 +74,20 @@ def ids(count):
     return [uuid.uuid4().hex for _ in range(count)]
 
 
-def celery_task(due_at=None, zone=UTC):
+def celery_task(due_at=None, zone=UTC, *, queue="celery", priority=0):
     eta = due_at and datetime.fromtimestamp(due_at, zone).isoformat()
-    return json.dumps({"body": "c2VjcmV0", "headers": {"id": uuid.uuid4().hex, "eta": eta}, "properties": {}})
+    properties = {"delivery_info": {"exchange": "", "routing_key": queue}, "priority": priority}
+    return json.dumps({"body": "c2VjcmV0", "headers": {"id": uuid.uuid4().hex, "eta": eta}, "properties": properties})
 
 
-def prefetch(client, *tasks, queue="celery", key="unacked"):
-    """Record tasks as a Celery worker does when it takes them, and return their tags."""
-    entries = {uuid.uuid4().hex: json.dumps([json.loads(task), "", queue]) for task in tasks}
+def bind(client, queue, *, exchange=None, key=None, pattern="", separator=SEPARATOR, prefix=""):
+    """Declare a Celery queue. By default, its exchange and its routing key have its name."""
+    client.sadd(f"{prefix}_kombu.binding.{exchange or queue}", separator.join((key or queue, pattern, queue)))
+
+
+def prefetch(client, *tasks, queue="celery", exchange="", key="unacked"):
+    """Record tasks as a Celery worker does when it takes them, and return their tags. `queue` is the routing key."""
+    entries = {uuid.uuid4().hex: json.dumps([json.loads(task), exchange, queue]) for task in tasks}
     client.hset(key, mapping=entries)
     return list(entries)
 
@@ -84,7 +100,7 @@ def delay(client, *due_times, key="dramatiq:default.DQ"):
     client.rpush(key, *by_id)
 
 
-def heartbeat(client, worker, active, channel=HEARTBEATS):
-    body = b64encode(json.dumps({"hostname": worker, "active": active}).encode()).decode()
+def heartbeat(client, worker, active, channel=HEARTBEATS, *, processed=0):
+    body = b64encode(json.dumps({"hostname": worker, "active": active, "processed": processed}).encode()).decode()
     client.publish(channel, json.dumps({"body": body}))
     client.ping()  # Redis has then written to the subscribers

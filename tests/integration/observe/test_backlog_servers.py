@@ -1,7 +1,7 @@
 """A backlog is measured alike on the oldest supported Redis, on a cluster, and on Valkey."""
 
 import pytest
-from support.backlog_reading import START, URGENT, celery_task, delay, heartbeat, ids, prefetch, reading
+from support.backlog_reading import START, URGENT, bind, celery_task, delay, heartbeat, ids, prefetch, reading
 from support.redis_lab import RedisServer, oldest_redis, until
 from support.redis_topology import shard_of, three_shards
 
@@ -60,7 +60,17 @@ def test_celery_is_followed_watched_and_heard_across_slots(broker):
         assert (view.was_touched, view.oldest_wait_seconds, queue.warnings) == (True, 15.0, {})
         assert ticks.view().was_touched is False
         heartbeat(client, "celery@a", 3)
-        assert until(lambda: ticks.read().heartbeats) == {"celery@a": 3}
+        assert until(ticks.running) == {"celery@a": 3}
+
+
+def test_celery_s_priorities_and_routing_keys_are_resolved_across_slots(broker):
+    url, client = broker
+    bind(client, "images", exchange="tasks", key="resize", separator=":")
+    prefetch(client, celery_task(), exchange="tasks", queue="resize")
+    client.lpush("images:5", celery_task(queue="images", priority=5))
+    with reading(url, {"celery": ["images", "typo"]}) as ticks:
+        view = ticks.view()
+    assert (view.listed, view.prefetched, view.unseen_queues) == (1, 1, ("typo",))
 
 
 def test_due_tasks_of_rq_and_dramatiq_count(broker):

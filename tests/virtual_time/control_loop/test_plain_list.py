@@ -48,13 +48,30 @@ def test_the_likely_key_is_logged_once(world, start):
     assert 'prefix: "shop:"' in warning["message"]
 
 
+def test_missing_rules_are_logged_once_and_refused_heartbeats_prevent_sleep(world, start, virtual_redis):
+    rules = "(%R~celery* %R~unacked +llen +lindex +eval_ro +hlen +hscan +watch +multi +exec)"
+    world.redis.execute_command("ACL SETUSER", "reader", "on", "nopass", "+@connection", "+cluster|slots", rules)
+    backlog = {"celery": "celery", "url": virtual_redis.url.replace("://", "://reader@")}
+    world.write_chat_policy(concurrency=None, backlog=backlog, scaling=SLEEPING)
+    try:
+        running = start()
+        run_with_heartbeats(world, 4, running=0)
+    finally:
+        world.redis.acl_deluser("reader")
+    (warning,) = running.lines("backlog access")
+    assert "+smembers" in warning["message"]
+    assert replicas(world) > 0
+    assert "refuses the subscription" in holds(running, world)
+
+
 def test_a_key_of_another_type_prevents_sleep_and_a_hold_says_so(world, start):
     world.redis.set("celery", "not a list")
     running = start()
     world.run_ticks(4)
     assert replicas(world) > 0
     assert "cannot read the Redis list celery" in holds(running, world)
-    assert "cannot read the Redis list celery: WRONGTYPE" in str(running.lines("problem"))
+    assert "cannot read the Redis list celery" in str(running.lines("problem"))
+    assert "is not a list; name the list" in str(running.lines("problem"))
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,11 @@ def broker(virtual_redis):
 def follow(virtual_redis):
     """A factory of readers, which takes the fields of `backlog`."""
     with contextlib.ExitStack() as stack:
-        yield lambda *, sleeps=False, text=True, redis_url=virtual_redis.url, **backlog: stack.enter_context(
-            reading(redis_url, backlog, sleeps=sleeps, text=text)
-        )
+
+        def create(*, sleeps=False, text=True, watches=True, redis_url=virtual_redis.url, **backlog):
+            return stack.enter_context(reading(redis_url, backlog, sleeps=sleeps, text=text, watches=watches))
+
+        yield create
 
 
 @pytest.fixture

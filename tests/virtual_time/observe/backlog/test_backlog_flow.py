@@ -1,15 +1,13 @@
 """Arrivals, departures and the oldest wait come from Redis alone, or are unknown."""
 
 import random
-import re
-from pathlib import Path
+import socket
 
 import pytest
-from support.backlog_reading import START, URGENT, backlog_policy, celery_task, delay, ids, prefetch
+from support.backlog_reading import START, URGENT, backlog_policy, bind, celery_task, ids, prefetch
 
 from trimtab_controller.model.backlog import BacklogFlow
 from trimtab_controller.observe.backlog.redis.broker import Broker
-from trimtab_controller.observe.backlog.redis.keys import build_keys, describe_acl
 
 
 @pytest.mark.parametrize(("push", "pop"), [("lpush", "rpop"), ("rpush", "lpop")])
@@ -148,52 +146,34 @@ def test_the_flow_starts_again_for_other_queues_and_for_a_policy_that_was_remove
     assert ticks.view().flow is None
 
 
-def test_an_acl_for_the_length_alone_keeps_working_and_the_advised_one_gives_the_rest(broker, follow, user_url):
-    broker.lpush("celery", *ids(3))
-    ticks = follow(list="celery", sleeps=True, redis_url=user_url("(%R~celery +llen)"))
-    ticks.read()
-    queue = ticks.read()
-    assert (queue.problem, queue.backlog.listed, queue.backlog.flow, queue.backlog.was_touched) == (None, 3, None, None)
-    assert "refuses" in queue.backlog.why_only_length
-    user_url(advised_acl(queue))
-    assert ticks.view().flow is None
-    queue = ticks.read()
-    assert (queue.warnings, queue.backlog.flow, queue.backlog.was_touched) == ({}, BacklogFlow(15.0, 3, 3), False)
-
-
-def advised_acl(queue):
-    return re.search(r"\(%R~.*\)$", queue.warnings["backlog access"])[0]
-
-
-@pytest.mark.parametrize(
-    ("kind", "key"), [("celery", "q"), ("rq", "rq:queue:q"), ("dramatiq", "dramatiq:q"), ("list", "q")]
-)
-def test_the_advised_acl_allows_every_read(broker, follow, user_url, kind, key):
-    ticks = follow(**{kind: "q"}, sleeps=True, redis_url=user_url(f"(%R~{key} +llen)"))
-    user_url(advised_acl(ticks.read()))
-    broker.lpush(key, celery_task(START))
-    prefetch(broker, celery_task(), queue="q")
-    delay(broker, START, key="dramatiq:q.DQ")
-    assert ticks.read().warnings == {}
-
-
-@pytest.mark.parametrize("queue", [("celery", "celery"), ("rq", "default"), ("dramatiq", "default"), ("list", "tasks")])
-def test_the_manual_shows_the_advised_acl(queue):
-    manual = (Path(__file__).parents[4] / "docs/security.md").read_text()
-    assert describe_acl([build_keys(*queue)], sleeps=True) in manual
-
-
-def test_a_plain_list_needs_no_access_to_priority_lists(follow, user_url):
-    url = user_url("(%R~tasks +llen +lindex +eval_ro +watch +multi +exec)")
-    assert follow(list="tasks", sleeps=True, redis_url=url).read().warnings == {}
-
-
 def test_an_outage_makes_the_backlog_unknown(virtual_redis, follow):
     ticks = follow(list="tasks")
     ticks.view()
     virtual_redis.kill()
     queue = ticks.read()
     assert (queue.backlog, "cannot read the Redis list tasks" in queue.problem) == (None, True)
+
+
+def test_a_replica_without_its_primary_is_unknown(broker, follow):
+    ticks = follow(list="tasks")
+    with socket.socket() as stopped_primary:
+        stopped_primary.bind(("127.0.0.1", 0))
+        broker.replicaof(*stopped_primary.getsockname())
+        try:
+            queue = ticks.read()
+        finally:
+            broker.replicaof("NO", "ONE")
+    assert (queue.backlog, "a replica that has lost its primary" in queue.problem) == (None, True)
+    assert ticks.view().listed == 0
+
+
+def test_an_idle_declared_queue_costs_few_commands(broker, follow):
+    bind(broker, "celery")
+    ticks = follow(celery="celery")
+    ticks.read()
+    broker.config_resetstat()
+    ticks.read()
+    assert sum(each["calls"] for each in broker.info("commandstats").values()) <= 16
 
 
 def test_nothing_is_written_and_no_content_leaves_redis(broker, follow, monkeypatch):

@@ -4,7 +4,7 @@ from datetime import timedelta, timezone
 
 import pytest
 from pydantic import ValidationError
-from support.backlog_reading import START, URGENT, backlog_policy, celery_task, delay, ids, prefetch
+from support.backlog_reading import START, URGENT, backlog_policy, bind, celery_task, delay, ids, prefetch
 
 from trimtab_controller.model.snapshot import Known, QueueView, Unknown
 from trimtab_controller.observe.backlog.redis import follower
@@ -16,6 +16,7 @@ from trimtab_controller.observe.backlog.redis import follower
         ({"celery": "celery"}, ["celery", URGENT, "celery\x06\x166", "celery\x06\x169"]),
         ({"celery": ["a", "b", "a"], "prefix": "shop:"}, ["shop:a", "shop:b\x06\x163"]),
         ({"rq": ["high", "low"]}, ["rq:queue:high", "rq:queue:low"]),
+        ({"rq": "default", "prefix": "shop"}, ["shop:queue:default"]),
         ({"dramatiq": "default"}, ["dramatiq:default", "dramatiq:default.DQ"]),
         ({"dramatiq": "default", "prefix": "shop"}, ["shop:default"]),
         ({"list": "celery"}, ["celery", URGENT]),
@@ -40,7 +41,7 @@ def test_each_list_counts_as_demand_and_wakes_the_service(broker, follow, backlo
         ({}, "exactly one"),
         ({"celery": "a", "rq": "b"}, "exactly one"),
         ({"celery": []}, "at least 1"),
-        ({"rq": "a", "prefix": "b"}, "only to celery and dramatiq"),
+        ({"list": "a", "prefix": "b"}, "prefix"),
     ],
 )
 def test_a_backlog_names_queues_of_one_kind(backlog, message):
@@ -48,17 +49,25 @@ def test_a_backlog_names_queues_of_one_kind(backlog, message):
         backlog_policy(backlog)
 
 
-@pytest.mark.parametrize("backlog", [{"rq": "default"}, {"list": "rq:queue:default"}])
-def test_rq_jobs_count_once_they_are_due_and_run_until_they_are_abandoned(broker, follow, backlog):
-    broker.zadd("rq:scheduled:default", {"due": START - 60, "soon": START + 10, "late": START + 600})
-    broker.zadd("rq:wip:default", {"abandoned": START - 1, "running": START + 60})
+@pytest.mark.parametrize(
+    ("backlog", "prefix"),
+    [
+        pytest.param({"rq": "default"}, "rq", id="named"),
+        pytest.param({"list": "rq:queue:default"}, "rq", id="recognized"),
+        pytest.param({"rq": "default", "prefix": "shop"}, "shop", id="with a prefix"),
+    ],
+)
+def test_rq_jobs_count_once_they_are_due_and_run_until_they_are_abandoned(broker, follow, backlog, prefix):
+    broker.zadd(f"{prefix}:scheduled:default", {"due": START - 60, "soon": START + 10, "late": START + 600})
+    broker.zadd(f"{prefix}:wip:default", {"abandoned": START - 1, "running": START, "also running": START + 60})
     ticks = follow(**backlog)
     view = ticks.view()
-    assert (view.listed, view.scheduled, view.running) == (1, 2, 1)
+    assert (view.listed, view.scheduled, view.running) == (1, 2, 2)
+    assert (view.stranded, view.awaiting_worker) == (1, 3)
     view = ticks.view()
     assert (view.listed, view.arrived, view.flow.departed, view.oldest_wait_seconds) == (2, 1, 0, 15.0)
-    broker.zrem("rq:scheduled:default", "due")
-    broker.zadd("rq:scheduled:default", {"new": ticks.at + 1})
+    broker.zrem(f"{prefix}:scheduled:default", "due")
+    broker.zadd(f"{prefix}:scheduled:default", {"new": ticks.at + 1})
     assert ticks.flow() == (1, 1)
 
 
@@ -75,7 +84,39 @@ def test_dramatiq_messages_count_once_they_are_due_even_if_a_worker_holds_them(b
 def test_dramatiq_messages_that_have_left_the_list_run(broker, follow):
     broker.hset("dramatiq:default.msgs", mapping=dict.fromkeys("abc", "{}"))
     broker.rpush("dramatiq:default", "c")
-    assert follow(dramatiq="default").view().running == 2
+    view = follow(dramatiq="default").view()
+    assert (view.running, view.awaiting_worker, view.stranded) == (2, 2, 0)
+
+
+@pytest.mark.parametrize(
+    ("backlog", "traits"),
+    [
+        pytest.param({"celery": "q"}, {"is_scheduled_in_workers"}, id="celery"),
+        pytest.param({"list": "celery"}, {"is_scheduled_in_workers"}, id="celery as a list"),
+        pytest.param({"rq": "q"}, set(), id="rq"),
+        pytest.param({"list": "rq:queue:q"}, set(), id="rq as a list"),
+        pytest.param({"dramatiq": "q"}, {"running_includes_prefetched"}, id="dramatiq"),
+        pytest.param({"list": "q"}, {"hides_running_tasks"}, id="plain list"),
+    ],
+)
+def test_a_reading_states_what_its_kind_of_queue_shows(follow, backlog, traits):
+    view = follow(**backlog).view()
+    names = ("is_scheduled_in_workers", "running_includes_prefetched", "hides_running_tasks", "why_running_unknown")
+    assert {name for name in names if getattr(view, name)} == traits
+
+
+@pytest.mark.parametrize(
+    ("backlog", "consumers"),
+    [
+        pytest.param({"rq": ["high", "low"]}, 3, id="a worker of two queues counts once"),
+        pytest.param({"rq": "other"}, 0, id="no worker"),
+        pytest.param({"list": ["rq:queue:high", "tasks"]}, None, id="a queue does not count them"),
+    ],
+)
+def test_rq_workers_are_counted(broker, follow, backlog, consumers):
+    broker.sadd("rq:workers:high", "a", "b")
+    broker.sadd("rq:workers:low", "a", "b", "c")
+    assert follow(**backlog).read().workers.consumers == consumers
 
 
 def test_running_tasks_are_unknown_unless_every_queue_shows_them(follow):
@@ -112,7 +153,13 @@ def test_a_hash_beyond_the_budget_is_sampled_until_its_due_task_is_found(broker,
     ticks = follow(dramatiq="default")
     views = [ticks.view() for _ in range(12)]
     assert all(1000 <= view.listed + view.scheduled <= 1001 for view in views)
-    assert {view.listed > 0 for view in views} == {True, False}
+    assert {view.listed for view in views} == {0, 1}
+
+
+def test_a_sample_with_many_due_tasks_gives_most_of_them_and_never_more(broker, follow, monkeypatch):
+    monkeypatch.setattr(follower, "DUE_TIMES_BUDGET_BYTES", 300_000)
+    delay(broker, *[START - 1, START + 3600] * 1000)
+    assert 600 < follow(dramatiq="default").view().listed < 1080  # Redis' random order decides the sample
 
 
 def test_different_samples_of_prefetched_tasks_are_no_departures(broker, follow, monkeypatch):
@@ -131,6 +178,8 @@ def test_different_samples_of_prefetched_tasks_are_no_departures(broker, follow,
         ({"rq": "rq:queue:default"}, "rq:queue:default", '{rq: "default"}'),
         ({"celery": "celery"}, "shop:celery", '{celery: "celery", prefix: "shop:"}'),
         ({"dramatiq": "default"}, "shop:default", '{dramatiq: "default", prefix: "shop"}'),
+        ({"rq": "default"}, "shop:queue:default", '{rq: "default", prefix: "shop"}'),
+        ({"rq": "default"}, "shop:default", '{list: "shop:default"}'),
         ({"list": "[tasks]"}, "shop:[tasks]", '{list: "shop:[tasks]"}'),
     ],
 )
@@ -151,7 +200,7 @@ def test_a_wrong_database_is_named_until_the_queue_has_had_a_task(broker, virtua
 
 
 def test_an_empty_queue_that_its_workers_have_declared_is_not_doubted(broker, follow):
-    broker.sadd("_kombu.binding.celery", "binding")
+    bind(broker, "celery")
     broker.rpush("shop:celery", "task")
     assert follow(celery="celery").read().warnings == {}
 
@@ -161,8 +210,14 @@ def test_a_key_of_another_type_is_unknown_and_gets_the_likely_key(broker, follow
     broker.rpush("dramatiq:default", "id")
     queue = follow(list="dramatiq:default.msgs").read()
     assert (type(queue.jobs), queue.backlog) == (Unknown, None)
-    assert "WRONGTYPE" in queue.problem
+    assert 'the key "dramatiq:default.msgs" is not a list' in queue.problem
     assert '{dramatiq: "default"}' in queue.problem
+
+
+def test_a_key_of_another_type_without_a_likely_key_gets_general_advice(broker, follow):
+    broker.xadd("tasks", {"task": "a"})
+    problem = follow(list="tasks").read().problem
+    assert ("is not a list; name the list" in problem, "WRONGTYPE" in problem) == (True, False)
 
 
 def test_the_search_for_a_key_is_rare_and_bounded(broker, follow):

@@ -1,1 +1,1 @@
-"""Read a backlog from Redis. Start reading at `follower.py`."""
+"""Read a backlog from Redis. Start reading at `observation.py`."""

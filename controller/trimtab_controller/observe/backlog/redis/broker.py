@@ -1,13 +1,13 @@
 """Read-only access to a broker, on which a refused command is noted instead of failing the others."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from importlib.resources import files
 from typing import Any
 
 import redis as redis_py
 
-from trimtab_common.errors import Denied, DependencyError, Rejected
-from trimtab_controller.clients.redis import Client, redis_errors, translate_redis_error
+from trimtab_common.errors import Denied, DependencyError, Rejected, Unreachable
+from trimtab_controller.clients.redis import SYSTEM, Client, redis_errors, translate_redis_error
 
 type Command = tuple[Any, ...]
 
@@ -30,6 +30,16 @@ def is_refusal(error: Exception) -> bool:
     return is_reply and isinstance(translate_redis_error(error), Denied | Rejected)
 
 
+def is_wrong_type(refusal: DependencyError) -> bool:
+    """Return whether a command was refused because its key holds another type."""
+    return "WRONGTYPE" in refusal.message
+
+
+def describe_refusal(refusals: Iterable[DependencyError]) -> str:
+    """Return the message of the first refusal that a wider ACL may lift; empty if there is none."""
+    return next((refusal.message for refusal in refusals if not is_wrong_type(refusal)), "")
+
+
 class Broker:
     """One Redis server or cluster that holds tasks."""
 
@@ -44,6 +54,8 @@ class Broker:
         Raises:
             DependencyError: Redis, or one shard of it, is unavailable.
         """
+        if not commands:
+            return {}, {}
         pipeline: Any = self.client.pipeline(transaction=False)
         for verb, *arguments in commands.values():
             pipeline.execute_command("EVAL" if verb == SCRIPT and not self.has_eval_ro else verb, *arguments)
@@ -58,6 +70,15 @@ class Broker:
                 return self.run(commands)
         replies = {name: result for name, result in results.items() if name not in errors}
         return replies, {name: translate_redis_error(error) for name, error in errors.items()}
+
+    def require_current_data(self) -> None:
+        """Raise `DependencyError` if the server is a replica without its primary. A user may lack access to INFO."""
+        with redis_errors():
+            if isinstance(self.client, Client) and self.client.clustered():  # only its primaries are read
+                return
+        replies, _ = self.run({"replication": ("INFO", "replication")})
+        if replies.get("replication", {}).get("master_link_status") == "down":
+            raise Unreachable(SYSTEM, "the server is a replica that has lost its primary, so its data is out of date")
 
     def pool_of(self, key: str) -> redis_py.ConnectionPool:
         """Return the connection pool of the server that holds a key."""

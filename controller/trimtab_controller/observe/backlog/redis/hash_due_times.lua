@@ -1,19 +1,28 @@
 -- Read as many tasks of a hash as the budget allows, going on from a cursor.
--- KEYS: the hash. ARGV: the budget, the cursor, and the endings of the tasks to report. Without any, all are reported.
--- Returns the next cursor, the hash's size, how many tasks were read, and the id and due time of each reported task.
+-- KEYS: the hash. ARGV: the budget, the cursor, and for a shared hash, the endings of the entries to report.
+-- Returns the next cursor, the hash's size, how many tasks were read, and each reported task's id, due time and route.
 
 local MAX_PAGE = 32
+local ROUTE_BYTES = 520 -- An exchange's name and a routing key have at most 255 each.
 local budget = tonumber(ARGV[1])
 local cursor = ARGV[2]
 local size = redis.call('HLEN', KEYS[1])
 
-local function is_reported(task)
+-- A shared hash's entry ends in `"EXCHANGE", "KEY"]`. Return that, unless the entry is certainly another queue's.
+local function route_to_report(task)
+  if #ARGV == 2 then
+    return ''
+  end
+  -- Only a named exchange's bindings tell the queue. The text is reversed, so that the search can be anchored.
+  local reversed = string.match(string.reverse(string.sub(task, -ROUTE_BYTES)), '^%]"[^"]*" ?,"[^"]+"')
+  if reversed then
+    return string.reverse(reversed)
+  end
   for index = 3, #ARGV do
     if string.sub(task, -#ARGV[index]) == ARGV[index] then
-      return true
+      return '"", ' .. ARGV[index]
     end
   end
-  return #ARGV == 2
 end
 
 local is_read, read, reported = {}, 0, {}
@@ -30,8 +39,9 @@ while read < size and budget > 0 do
     if not is_read[id] then
       is_read[id] = true
       read = read + 1
-      if is_reported(task) then
-        reported[#reported + 1] = { id, due_time(task) }
+      local route = route_to_report(task)
+      if route then
+        reported[#reported + 1] = { id, due_time(task), route }
       end
     end
   end

@@ -14,7 +14,7 @@ FRAMEWORKS: dict[str, dict[str, Any]] = tomllib.loads(
 )
 PLAIN = "list"
 _LIST_COMMANDS = ("llen", "lindex")
-_SLEEP_COMMANDS = ("watch", "multi", "exec")
+_WATCH_COMMANDS = ("watch", "multi", "exec")
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,15 +22,18 @@ class QueueKeys:
     """The keys of one queue. A key that its framework does not have is empty.
 
     Args:
+        optional_lists: further lists that count if they can be read.
         has_countdowns: whether the lists also hold tasks that are not due.
-        prefetched_hash: the tasks that workers hold, of all queues. Each ends with its queue's name.
+        prefetched_hash: the tasks that workers hold, of all queues. Each ends with its route.
+        bindings_prefix: followed by an exchange's name, the set of its bindings. They name the priority lists.
         scheduled_set: a sorted set of tasks, by their due time.
         delayed_list: the ids in `delayed_hash` that no worker holds yet.
         delayed_hash: tasks with a due time inside them.
         running_set: a sorted set of running tasks, by the time at which they count as abandoned.
         unfinished_hash: the tasks in the list, and those that workers have taken from it.
-        heartbeat_channel: where workers publish how many tasks they run.
-        declaration: a key that shows that the queue is in use, even while it is empty.
+        worker_set: the worker processes that take from the queue.
+        registry: a set with the main list of every queue that has ever had a task.
+        event_channels: where workers publish how many tasks they run. The first has their regular heartbeats.
     """
 
     framework: str
@@ -38,21 +41,18 @@ class QueueKeys:
     main_list: str
     acl_patterns: tuple[str, ...]
     acl_commands: tuple[str, ...]
-    priority_lists: tuple[str, ...] = ()
+    optional_lists: tuple[str, ...] = ()
     has_countdowns: bool = False
     prefetched_hash: str = ""
+    bindings_prefix: str = ""
     scheduled_set: str = ""
     delayed_list: str = ""
     delayed_hash: str = ""
     running_set: str = ""
     unfinished_hash: str = ""
-    heartbeat_channel: str = ""
-    declaration: str = ""
-
-    @property
-    def lists(self) -> tuple[str, ...]:
-        """The lists from which workers take tasks."""
-        return self.main_list, *self.priority_lists
+    worker_set: str = ""
+    registry: str = ""
+    event_channels: tuple[str, ...] = ()
 
 
 def build_keys(framework: str, name: str, prefix: str | None = None, database: int = 0) -> QueueKeys:
@@ -86,16 +86,16 @@ def keys_of(backlog: Backlog, database: int = 0) -> tuple[QueueKeys, ...]:
     return tuple(build_keys(backlog.kind, name, backlog.prefix, database) for name in backlog.names)
 
 
-def describe_acl(queues: Sequence[QueueKeys], *, sleeps: bool, has_eval_ro: bool = True) -> str:
+def describe_acl(queues: Sequence[QueueKeys], *, has_eval_ro: bool = True) -> str:
     """Return the ACL rules that allow every read of these queues. Redis 6.2 has neither EVAL_RO nor selectors."""
     access = "%R" if has_eval_ro else ""
     script_command = "eval_ro" if has_eval_ro else "eval"
     rules = [f"{access}~{pattern}" for queue in queues for pattern in queue.acl_patterns]
     commands = [*_LIST_COMMANDS, script_command, *(command for queue in queues for command in queue.acl_commands)]
-    if sleeps:
-        channels = [f"&{queue.heartbeat_channel}" for queue in queues if queue.heartbeat_channel]
+    commands += _WATCH_COMMANDS
+    if channels := [f"&{channel}" for queue in queues for channel in queue.event_channels]:
         rules += channels
-        commands += [*_SLEEP_COMMANDS, "subscribe"] if channels else _SLEEP_COMMANDS
+        commands.append("subscribe")
     rules += [f"+{command}" for command in commands]
     text = " ".join(dict.fromkeys(rules))
     return f"({text})" if has_eval_ro else text

@@ -21,10 +21,8 @@ SCAN_PAGE_KEYS = 500
 def find_likely_key(broker: Broker, queue: QueueKeys) -> str:
     """Return advice that names the list which the policy probably means; empty if none is found, or may be read."""
     with suppress(DependencyError, redis_py.RedisError, OSError):
-        if queue.declaration and broker.run({"exists": ("EXISTS", queue.declaration)})[0].get("exists"):
-            return ""
         candidates = _list_candidates(queue)
-        lengths, _ = broker.run({key: ("LLEN", key) for key in candidates if key not in queue.lists})
+        lengths, _ = broker.run({key: ("LLEN", key) for key in candidates if key != queue.main_list})
         if key := next((key for key, length in lengths.items() if length), None):
             return _advise(key)
         connection = open_connection(broker.pool_of(queue.main_list))
@@ -87,9 +85,12 @@ def _advise(key: str, queue: QueueKeys | None = None) -> str:
     """Return how a policy names the list with this key, which may be `queue` with another prefix."""
     framework, name = recognize(key)
     setting = f"{framework}: {json.dumps(name)}"
-    if framework == PLAIN and queue is not None and queue.framework in {"celery", "dramatiq"}:
-        prefix = key.removesuffix(queue.name)
-        prefix = prefix.removesuffix(":") if queue.framework == "dramatiq" else prefix
-        if build_keys(queue.framework, queue.name, prefix).main_list == key:
-            setting = f"{queue.framework}: {json.dumps(queue.name)}, prefix: {json.dumps(prefix)}"
+    if framework == PLAIN and queue is not None and (prefix := _find_prefix(key, queue)):
+        setting = f"{queue.framework}: {json.dumps(queue.name)}, prefix: {json.dumps(prefix)}"
     return f"the list {json.dumps(key)} has tasks; if that is the queue, use `backlog: {{{setting}}}`"
+
+
+def _find_prefix(key: str, queue: QueueKeys) -> str:
+    """Return the prefix with which a framework's queue would have this key; empty if there is none."""
+    ending = FRAMEWORKS[queue.framework]["main_list"].format(prefix="", name=queue.name)
+    return key.removesuffix(ending) if queue.framework != PLAIN and key.endswith(ending) else ""

@@ -40,35 +40,40 @@ class ListTracker:
         """Return the command whose reply `follow` takes."""
         return SCRIPT, FOLLOW_LIST, 1, self._key, budget_bytes, self._waits.count, *self._digests
 
-    def follow(self, at: float, reply: Sequence[Any]) -> Waiting:
-        """Record the script's reply."""
+    def follow(self, at: float, reply: Sequence[Any], *, earlier_seconds: float = 0.0) -> Waiting:
+        """Record the script's reply. `earlier_seconds` is that of `WaitTracker.update`."""
+        stayed, why_unknown = self._count_stayed(at, reply)
+        return self._waits.update(at, reply[0], stayed, why_unknown, earlier_seconds=earlier_seconds)
+
+    def record_length(self, at: float, length: int, why: str, *, earlier_seconds: float = 0.0) -> Waiting:
+        """Record a reading for which the script could not run."""
+        self._digests = ("", "")
+        return self._waits.update(at, length, None, why, earlier_seconds=earlier_seconds)
+
+    def record_empty(self, at: float) -> Waiting:
+        """Record that no task waits in the list."""
+        return self.follow(at, (0, GONE, GONE, "", ""))
+
+    def _count_stayed(self, at: float, reply: Sequence[Any]) -> tuple[int | None, str]:
+        """Remember the list's ends, and return how many items have stayed, or None and why that is unknown."""
         length, *shifts = reply[:3]
         has_lost_track = self._waits.count > 0 and length > 0 and not any(self._digests)
         self._digests = as_text(reply[3]), as_text(reply[4])
         if any(map(_has_repetition, self._digests)):
             self._had_equal_items_at = at
         if at - self._had_equal_items_at < EQUAL_ITEMS_SECONDS:
-            return self._waits.update(at, length, None, EQUAL_ITEMS)
+            return None, EQUAL_ITEMS
         if has_lost_track:
-            return self._waits.update(at, length, None)
+            return None, ""
         if NOT_SEARCHED in shifts:
-            return self._waits.update(at, length, None, TOO_FAST)
+            return None, TOO_FAST
         stayed = 0
         if max(shifts) != GONE:
             self._learn_direction(length, shifts)
             stayed = length - max(shifts)
         if self._pushed_end is not None and self._pushed_end == self._popped_end and not self._is_fifo:
-            return self._waits.update(at, length, None, STACK)
-        return self._waits.update(at, length, stayed)
-
-    def record_length(self, at: float, length: int, why: str) -> Waiting:
-        """Record a reading for which the script could not run."""
-        self._digests = ("", "")
-        return self._waits.update(at, length, None, why)
-
-    def record_empty(self, at: float) -> Waiting:
-        """Record that no task waits in the list."""
-        return self.follow(at, (0, GONE, GONE, "", ""))
+            return None, STACK
+        return stayed, ""
 
     def _learn_direction(self, length: int, shifts: Sequence[int]) -> None:
         """Note the ends at which items have come and gone. At least one end's previous first item is still there."""

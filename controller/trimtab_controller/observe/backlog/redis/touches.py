@@ -15,6 +15,7 @@ class TouchWatcher:
 
     Attributes:
         refusal: why Redis refused the last check; empty if it did not.
+        has_seen_change: whether Redis has ever reported a change. A lost connection is none.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -22,6 +23,7 @@ class TouchWatcher:
         self._connections: dict[redis_py.ConnectionPool, Any] = {}
         self._watched: frozenset[str] | None = None
         self.refusal = ""
+        self.has_seen_change = False
 
     def check(self, keys: Iterable[str]) -> bool | None:
         """Return whether a key may have changed since the last check, and watch again. None means unknown."""
@@ -52,4 +54,5 @@ class TouchWatcher:
             self._connections[pool] = open_connection(pool)
         watches = [("WATCH", key) for key in keys]  # a cluster refuses one command with keys of several slots
         _, transaction, *_ = send(self._connections[pool], ("MULTI",), ("EXEC",), *watches)
+        self.has_seen_change |= transaction is None
         return is_new or transaction is None
