@@ -48,10 +48,11 @@ def test_the_likely_key_is_logged_once(world, start):
     assert 'prefix: "shop:"' in warning["message"]
 
 
-def test_missing_rules_are_logged_once_and_refused_heartbeats_prevent_sleep(world, start, virtual_redis):
+def test_missing_rules_are_logged_once_and_refused_heartbeats_prevent_sleep(world, start, virtual_redis, tmp_path):
     rules = "(%R~celery* %R~unacked +llen +lindex +eval_ro +hlen +hscan +watch +multi +exec)"
-    world.redis.execute_command("ACL SETUSER", "reader", "on", "nopass", "+@connection", "+cluster|slots", rules)
-    backlog = {"celery": "celery", "url": virtual_redis.url.replace("://", "://reader@")}
+    world.redis.execute_command("ACL SETUSER", "reader", "on", ">password", "+@connection", "+cluster|slots", rules)
+    (tmp_path / "url").write_text(virtual_redis.url.replace("://", "://reader:password@"))
+    backlog = {"celery": "celery", "urlFile": str(tmp_path / "url")}
     world.write_chat_policy(concurrency=None, backlog=backlog, scaling=SLEEPING)
     try:
         running = start()
