@@ -77,6 +77,10 @@ def test_repeated_figures_take_no_time_and_the_next_change_covers_it():
     assert [(view.flow.seconds, view.flow.departed) for view in views[1:]] == [(0, 0), (0, 0), (6, 12)]
 
 
+def test_changed_figures_always_take_time():
+    assert follow(figures(20), figures(20, ack=12), every=2.0)[-1].flow.seconds == 2
+
+
 @pytest.mark.parametrize(("every", "seconds"), [(15.0, [15] * 6), (2.0, [0, 0, 6, 0, 0, 6])], ids=["15 s", "2 s"])
 def test_time_passes_for_a_queue_that_hangs(every, seconds):
     views = follow(*[figures(20, 8)] * 7, every=every)

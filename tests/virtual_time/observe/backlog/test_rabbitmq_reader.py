@@ -288,6 +288,12 @@ def test_only_a_trusted_server_gets_the_password(follow, url_file, tmp_path, sch
     assert len(server.calls) == (message is None)
 
 
+def test_a_policy_does_not_inherit_the_ca_file_of_another(api, reader, url_file):
+    api.put("tasks")
+    policies = [create_policy(url_file, "a", queue="tasks", caFile="ca.crt"), create_policy(url_file, queue="tasks")]
+    assert [queue.problem is None for queue in read_all(reader, policies)] == [False, True]
+
+
 @pytest.mark.parametrize("start", [b"HTTP/1.1 200 OK\r\nX", b"HTTP/1.1 200 OK\r\n\r\n{"], ids=["headers", "body"])
 def test_an_answer_that_trickles_is_ended_by_the_time_limit(follow, timers, url_file, start):
     with socket.create_server(("127.0.0.1", 0)) as listener:
