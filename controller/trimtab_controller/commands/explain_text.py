@@ -16,7 +16,7 @@ from trimtab_controller.commands.time_args import format_age
 from trimtab_controller.decide.replicas.plan.guards import replicas_forced_by_bounds
 from trimtab_controller.model.codec import ALWAYS_WRITTEN
 from trimtab_controller.model.plan import format_rounded
-from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.model.snapshot import HpaView, UnschedulablePods
 
 type Row = Mapping[str, Any]
 MAX_LATER_CHANGES = 12
@@ -124,6 +124,8 @@ def _signals_section(record: Row, style: Style) -> str:
         else ["  no instance"]
     )
     lines += [f"  {line}" for line in _reading_lines(inputs)]
+    if unschedulable := (inputs.get("scale") or {}).get("unschedulable"):
+        lines.append(f"  pods: {UnschedulablePods(**unschedulable)}")
     if backlog := record.get("backlog"):
         lines.append(f"  backlog: {backlog['summary']}")
     if admission := record.get("admission"):

@@ -28,7 +28,9 @@ from trimtab_controller.hpa_documents.parse import ASLEEP
 from trimtab_controller.hpa_documents.patch import describe_target
 from trimtab_controller.hpa_documents.triggers import PLACEHOLDERS
 from trimtab_controller.hpa_documents.write_checks import describe_holder
+from trimtab_controller.model.backlog_report import backlog_report
 from trimtab_controller.model.codec import encode_reading
+from trimtab_controller.model.objective import OLDEST_WAIT
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.slo_status import slo_report
@@ -37,7 +39,9 @@ from trimtab_controller.model.snapshot import (
     HpaView,
     Known,
     ResourceTarget,
+    ServiceSnapshot,
     Snapshot,
+    UnschedulablePods,
     known,
     total_in_flight,
 )
@@ -112,9 +116,11 @@ def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str]]:
         state["slo"] = slo_report(level)
         state["in_flight"] = total_in_flight(service.instances)
         state["traffic_share"] = asdict(measure_shares(service))
-        state["not_measured"] = unmeasurable_objectives(policy.spec.slo, service)
+        state["not_measured"] = _unmeasurable_objectives(policy, service, level)
         state["scale"] = encode_reading(service.scale)
         state["queue"] = encode_reading(service.queue)
+        if policy.spec.backlog is not None:
+            state["backlog"] = backlog_report(service.backlog)
         if policy.spec.jobs is not None:
             state["jobs"] = encode_reading(service.jobs)
         if policy.spec.queues_at_gateways:
@@ -131,6 +137,13 @@ def _service_level(policy: LoadPolicy, snapshot: Snapshot, now: float) -> Servic
     stored = decode_state(snapshot.states.get(policy.key, ""), policy.key, now + policy.spec.interval) or PolicyState()
     service = replace(service, at=max(service.at, stored.at or 0.0))
     return build_view(policy, service, stored).level
+
+
+def _unmeasurable_objectives(policy: LoadPolicy, service: ServiceSnapshot, level: ServiceLevel) -> dict[str, str]:
+    """Return the stated objectives that nothing measures, each with advice. A backlog's wait needs no signal."""
+    by_backlog = {objective.name for objective in level.objectives if objective.statistic == OLDEST_WAIT}
+    reasons = unmeasurable_objectives(policy.spec.slo, service)
+    return {name: why for name, why in reasons.items() if name not in by_backlog}
 
 
 def _read_ranking(redis: Redis, policy: str, problems: list[str]) -> Ranking | None:
@@ -173,6 +186,8 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
     lines += [
         f"  slo      {name}: has a target but cannot be measured: {why}" for name, why in state["not_measured"].items()
     ]
+    if backlog := state.get("backlog"):
+        lines.append(f"  backlog  {backlog['summary']}")
     if state["in_flight"] is not None:
         lines.append(f"  servers  {round(state['in_flight'], 1):g} in flight")
     why = f": {state['limit_reason']}" if "limit_reason" in state else ""
@@ -185,6 +200,8 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
         lines += _admission_lines(state["admission"])
     if state["hpa"] is not None:
         lines.append(f"  hpa      {_format_hpa(state['hpa'])}")
+    if unschedulable := (state["scale"] or {}).get("unschedulable"):
+        lines.append(f"  pods     {UnschedulablePods(**unschedulable)}")
     return lines
 
 

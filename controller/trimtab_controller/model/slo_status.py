@@ -21,7 +21,7 @@ def slo_status(level: ServiceLevel | None) -> tuple[str, str]:
     latencies = [objective for objective in level.objectives if objective.name != ERRORS]
     is_measured = any(objective.measured is not None or objective.violated is not None for objective in latencies)
     if not is_measured and level.missing:
-        return "unknown", "; ".join(level.missing)
+        return "unknown", _describe_oldest_wait(level) or "; ".join(level.missing)
     if not latencies:
         return "unset", NO_LATENCY_TARGET
     if not is_measured:

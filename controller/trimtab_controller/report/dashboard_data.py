@@ -1,5 +1,6 @@
 """The figures, server rows, status and notes that the dashboard shows for one tick of a policy."""
 
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -7,18 +8,19 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import ERRORS, Signal
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.socket_wait import warn_scrape_timeouts
-from trimtab_controller.model.objective import measure_instance
+from trimtab_controller.model.objective import OLDEST_WAIT, Objective, measure_instance
 from trimtab_controller.model.plan import EndpointState, RankedEndpoint
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.reason import WAITING, Code
 from trimtab_controller.model.sample import Fresh, Stale, fresh_signal_value
 from trimtab_controller.model.slo_status import slo_status
-from trimtab_controller.model.snapshot import ServiceSnapshot, known, mean_cache_hit_rate, total_in_flight
+from trimtab_controller.model.snapshot import ServiceSnapshot, Unknown, known, mean_cache_hit_rate, total_in_flight
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.report.in_force import InForce, find_publish_failure
 from trimtab_controller.report.traffic_share import measure_shares
 
 MAX_NOTES = 8
+BACKLOG_UNREADABLE = "the backlog cannot be read"
 SEE_TARGETS = "See the error under Status > Targets in Prometheus"
 UNREACHABLE = f"scrapes fail, `up` is 0. No server is up, so none is taken out of use. {SEE_TARGETS}"
 
@@ -44,7 +46,8 @@ def dashboard_figures(tick: PolicyTick, in_force: InForce) -> dict[str, float | 
     if admission is not None:
         admitted = (admitted or 0) + admission.in_flight
         waiting = (waiting or 0) + admission.waiting
-    measured = {objective.name: objective.measured for objective in plan.level.objectives} if plan.level else {}
+    objectives = () if plan.level is None else plan.level.objectives
+    measured = {objective.name: objective.measured for objective in objectives}
     return {
         "limit": in_force.limit,
         "in_flight": requests_in_flight(tick),
@@ -62,7 +65,13 @@ def dashboard_figures(tick: PolicyTick, in_force: InForce) -> dict[str, float | 
         "late": None if admission is None else admission.late_rps,
         "cache_hit_rate": mean_cache_hit_rate(service.instances),
         **{f"slo_{name}": measured.get(name) for name in ("ttft", "itl", "latency")},
+        "max_wait": next((_upper_bound(each) for each in objectives if each.statistic == OLDEST_WAIT), None),
     }
+
+
+def _upper_bound(objective: Objective) -> float | None:
+    """Return the most that an objective's true value can be; None if that is unknown."""
+    return objective.upper_bound if objective.is_lower_bound else objective.measured
 
 
 def requests_in_flight(tick: PolicyTick) -> float | None:
@@ -106,8 +115,9 @@ def newest_sample_at(service: ServiceSnapshot) -> float | None:
     age_seconds = min((sample.age_seconds for sample in samples if isinstance(sample, dated)), default=None)
     if age_seconds is not None:
         return service.metrics_at - age_seconds
-    if known(service.backlog) is not None and not any(instance.signals for instance in service.instances):
-        return service.at  # workers without metrics
+    needs_no_metrics = service.metrics_problem is None and not any(each.signals for each in service.instances)
+    if known(service.backlog) is not None and needs_no_metrics:
+        return service.at
     has_servers = any(instance.serving for instance in service.instances)
     return None if has_servers or service.metrics_problem is not None else service.at
 
@@ -180,7 +190,18 @@ def service_status(tick: PolicyTick) -> tuple[str, str]:
     serving = [instance for instance in tick.service.instances if instance.serving]
     if status in {"kept", "idle"} and serving and all(instance.scrape_failed for instance in serving):
         return "unknown", "the last scrape of every server failed, so the figures are from before that"
-    return status, explanation
+    return status, shorten_backlog_error(explanation, tick.service)
+
+
+def shorten_backlog_error(text: str, service: ServiceSnapshot) -> str:
+    """Replace the error of an unreadable backlog with a reference to the note that has it."""
+    error = _backlog_error(service)
+    return re.sub(rf"((backlog|queue): )*{re.escape(error)}", BACKLOG_UNREADABLE, text) if error else text
+
+
+def _backlog_error(service: ServiceSnapshot) -> str:
+    """Return why the backlog cannot be read; empty if it can, or if there is none."""
+    return service.backlog.reason.removeprefix("backlog: ") if isinstance(service.backlog, Unknown) else ""
 
 
 def dashboard_notes(
@@ -210,6 +231,8 @@ def dashboard_notes(
         when = f"the first are due in {hours:.1f} h" if hours > 0.0 else "the first are late"
         requests = sum(step.requests for step in queue.due)
         notes.append(("can wait", f"{requests} {'request' if requests == 1 else 'requests'}; {when}"))
+    if error := _backlog_error(tick.service):
+        notes = [("backlog", error), *((kind, text) for kind, text in notes if error not in text)]
     return [{"is": kind, "text": text} for kind, text in notes[:MAX_NOTES]]
 
 

@@ -25,7 +25,7 @@ from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import EndpointState
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import count_by_freshness
-from trimtab_controller.model.snapshot import SYSTEMS, QueueView, known, mean_cache_hit_rate
+from trimtab_controller.model.snapshot import NotAsked, QueueView, known, mean_cache_hit_rate
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.report.dashboard_data import requests_in_flight
 from trimtab_controller.report.gpu_pool_metrics import GPU_POOL_METRICS, GpuPoolCollector
@@ -36,6 +36,8 @@ TICK_RESULTS = ("ok", "held", "failed")
 ACTUATORS = ("publish", "output", "hpa", "restore", "limit")
 FRESHNESS = ("fresh", "stale", "absent", "invalid")
 KUBERNETES = "Kubernetes"
+PROMETHEUS = "Prometheus"
+REDIS = "Redis"
 MAX_ENDPOINT_SERIES = 200
 """The cap on per-instance series of one policy, which bounds cardinality. Redis and the journal have all weights."""
 _number: Callable[[float], str] = floatToGoString
@@ -116,9 +118,7 @@ class Metrics:
         for actuator in ACTUATORS:
             for outcome in Result:
                 self.actions.labels(actuator, outcome.value)
-        for system in SYSTEMS:
-            if system != KUBERNETES:  # not every policy needs it: its series comes with the first call
-                self.up.labels(system).set(0)
+        self.up.labels(REDIS).set(0)  # not every policy needs the others: their series come with the first call
 
     def render(self) -> bytes:
         """Render all metrics in Prometheus' text exposition format."""
@@ -147,13 +147,14 @@ class Metrics:
             self.policy_faults.labels(fault.policy, fault.file).inc()
 
     def keep(self, policies: Sequence[LoadPolicy]) -> None:
-        """Restrict per-policy metrics to these policies, update the interval gauge, and reset Kubernetes' `up`
-        gauge.
-        """
+        """Restrict the metrics to these policies and the systems that they may need, and update the interval gauge."""
         self.history.keep(policies)
         self.interval.set(min((policy.spec.interval for policy in policies), default=0.0))
         with contextlib.suppress(KeyError):
             self.up.remove(KUBERNETES)
+        if not any(policy.spec.has_signals for policy in policies):
+            with contextlib.suppress(KeyError):
+                self.up.remove(PROMETHEUS)
 
     def acted(self, outcomes: Iterable[Outcome]) -> None:
         """Count write outcomes by actuator and result."""
@@ -261,7 +262,16 @@ def _latency_targets(service: PolicyHistory, tick: PolicyTick) -> Values:
 
 def _measured_latencies(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return the service's value for each latency objective; None while it is unknown."""
-    return {(objective.name,): objective.measured for objective in _objectives(tick) if objective.name != ERRORS}
+    has_backlog = not isinstance(tick.service.backlog, NotAsked)
+    latencies = (objective for objective in _objectives(tick) if objective.name != ERRORS)
+    return {(each.name,): _decisive_value(each) if has_backlog else each.measured for each in latencies}
+
+
+def _decisive_value(objective: Objective) -> float | None:
+    """Return the value or bound that proves a verdict. Without one, tasks may wait longer than any value shows."""
+    if objective.violated is None:
+        return None
+    return objective.upper_bound if objective.is_lower_bound and not objective.violated else objective.measured
 
 
 def _violations(_: PolicyHistory, tick: PolicyTick) -> Values:
@@ -403,7 +413,9 @@ POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick],
         lambda s, tick: {(): _latency_targets(s, tick).get((LATENCY,))}),
     ("trimtab_slo_target_seconds", "The target of each latency objective: ttft, itl, latency.", "objective",
         _latency_targets),
-    ("trimtab_slo_measured_seconds", "The service's value for a latency objective; no series while it is unknown.",
+    ("trimtab_slo_measured_seconds",
+        ("The service's value for a latency objective; no series while it is unknown. For a backlog's oldest wait, "
+        "the lower bound while it is violated, and the upper bound while it is met."),
         "objective", _measured_latencies),
     ("trimtab_slo_target_error_ratio", "The share of requests that may fail.", "",
         lambda s, _: {(): None if s.policy is None else s.policy.spec.slo.errors}),

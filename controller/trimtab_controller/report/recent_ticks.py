@@ -80,6 +80,7 @@ class PolicyHistory:
         limit: the concurrency limit that this replica last set.
         expires: when the ranking in Redis expires.
         journaled_at: when a journal record was last written.
+        journaled_verdict: the SLO's verdict in that record; empty if there is none.
         limit_trial: the last trial of the concurrency limit that was journaled.
         reporting: the instances that have reported metrics.
         silent_instances: those of them that had no fresh sample in the last tick.
@@ -99,6 +100,7 @@ class PolicyHistory:
     limit: int | None = None
     expires: float | None = None
     journaled_at: float = 0.0
+    journaled_verdict: str = ""
     limit_trial: str = ""
     overloaded: bool = False
     reporting: set[str] = field(default_factory=set)
@@ -194,6 +196,7 @@ class PolicyHistory:
                 "objectives": [objective_as_json(objective) for objective in objectives],
             },
             "llm": spec.is_llm,
+            "has_routing": spec.routing is not None,
             "prefix_aware": spec.is_prefix_aware,
         }
         if tick is None:

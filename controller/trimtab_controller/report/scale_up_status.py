@@ -16,7 +16,7 @@ from trimtab_controller.model.plan import Actuator, Change, Hold
 from trimtab_controller.model.reason import WAITING, Code, Reason
 from trimtab_controller.model.snapshot import known
 from trimtab_controller.model.tick import PolicyTick
-from trimtab_controller.report.dashboard_data import ready_servers, service_status
+from trimtab_controller.report.dashboard_data import ready_servers, service_status, shorten_backlog_error
 
 UNRELATED_TO_SCALE_UP = WAITING | {
     Code.SurplusReplicas,
@@ -85,7 +85,9 @@ def _describe_unready_replicas(tick: PolicyTick) -> str | None:
     hpa = known(service.hpa)
     if hpa is not None and requested > 0:  # an HPA leaves a workload at zero alone
         requested = max(requested, hpa.spec.min_replicas, hpa.desired_replicas or 0)
-    return f"{ready} of {requested} ready" if ready < requested else None
+    if ready >= requested:
+        return None
+    return f"{ready} of {requested} ready" + ("" if scale.unschedulable is None else f"; {scale.unschedulable}")
 
 
 def _why_not_applied(spec: Spec, tick: PolicyTick, increases: list[str]) -> Iterator[str]:
@@ -112,7 +114,7 @@ def _blocking_reasons(scaling: Scaling, tick: PolicyTick) -> list[str]:
     if at_own_maximum := _describe_adopted_maximum(scaling, tick):
         sentences.pop(Code.MinimumNotManaged, None)
         sentences[Code.AtMaxReplicas] = at_own_maximum
-    return list(sentences.values())
+    return [shorten_backlog_error(sentence, tick.service) for sentence in sentences.values()]
 
 
 def _blocks_scale_up(hold: Hold, tick: PolicyTick) -> bool:

@@ -11,6 +11,7 @@ from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Invalid, Sample, any_fresh, describe_sample
+from trimtab_controller.model.slo_status import slo_status
 from trimtab_controller.model.snapshot import SYSTEMS, Instance, ServiceSnapshot
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.model.tick_record import decision_detail, decision_summary
@@ -123,13 +124,23 @@ class TickReporter:
         is_due = is_news or (plan.changes and tick.applied) or at - service.journaled_at >= JOURNAL_REPEAT_SECONDS
         # A trial may end without a change, or between two ticks. `explain` shows it, but it is not worth a log line.
         has_new_trial = plan.limit_trial not in {"", service.limit_trial}
-        if self.keep and (has_new_trial or (has_content and is_due)):
+        # `explain` shows the last record, whose verdict must not be outdated.
+        verdict = _summarize_verdict(plan)
+        has_new_verdict = service.journaled_verdict not in {"", verdict}
+        if self.keep and (has_new_trial or has_new_verdict or (has_content and is_due)):
+            service.journaled_verdict = verdict
             service.limit_trial = plan.limit_trial
             service.journaled_at = at
             problem = self.keep(at, {**decision_summary(tick), **decision_detail(tick)})
             self.metrics.journal.labels("lost" if problem else "kept").inc()
             if problem:
                 problems.append(Problem("journal", problem))
+
+
+def _summarize_verdict(plan: Plan) -> str:
+    """Return a plan's SLO status. Idle counts as met, because a quiet service alternates between the two."""
+    status, _ = slo_status(plan.level)
+    return "kept" if status == "idle" else status
 
 
 def _write_problems(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list[Problem]:

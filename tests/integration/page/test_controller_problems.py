@@ -11,9 +11,10 @@ from lab.clock import VirtualClock
 from trimtab_common.errors import Fault
 from trimtab_common.policy.store import PolicySet, PolicyStore
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.problem import Problem
-from trimtab_controller.model.snapshot import Snapshot, Unknown
+from trimtab_controller.model.snapshot import Known, Snapshot, Unknown
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport, apply_outcomes
 from trimtab_controller.report.health import Health
@@ -292,3 +293,17 @@ def test_every_field_has_a_label_on_a_phone(dashboard):
 def test_a_gpu_pool_fits_a_phone(dashboard):
     play(dashboard.history)
     assert "the models need 3 more than the pool has" in dashboard.open("", 360)
+
+
+def test_the_rates_of_workers_with_metrics_are_in_tasks(dashboard):
+    dashboard.tick(TWO, backlog=Known(BacklogView(listed=0)))
+    text = dashboard.open(KEY)
+    assert "tasks/s" in text
+    assert "Tasks per second" in text
+    assert "requests/s" not in text
+
+
+def test_a_readable_backlog_does_not_make_old_metrics_look_live(dashboard):
+    without_metrics = [replace(server, signals={}) for server in TWO]
+    dashboard.tick(without_metrics, backlog=Known(BacklogView(listed=9)), metrics_problem="connection refused")
+    assert "Stale data: the last metrics are from 16 s ago" in dashboard.open(KEY)

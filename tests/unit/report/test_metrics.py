@@ -159,6 +159,15 @@ def test_unused_system_is_neither_up_nor_down():
     assert 'trimtab_dependency_up{system="Kubernetes"}' not in metrics.render().decode()
 
 
+def test_an_outage_of_prometheus_ends_when_no_policy_needs_it_any_more():
+    metrics = Metrics()
+    metrics.dependencies(["Prometheus"], ["Prometheus"], 5.0)
+    metrics.keep([PROMISED])
+    assert 'trimtab_dependency_up{system="Prometheus"} 0.0' in metrics.render().decode()
+    metrics.keep([])
+    assert 'trimtab_dependency_up{system="Prometheus"}' not in metrics.render().decode()
+
+
 def test_cache_hit_rate_is_weighted_by_requests_and_absent_where_unknown():
     def server(name, rate, hit_rate):
         optional = {} if hit_rate is None else {Signal.CACHE_HIT_RATE: hit_rate}

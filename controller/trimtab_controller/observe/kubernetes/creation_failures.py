@@ -76,5 +76,10 @@ def latest_cause(events: Iterable[FailedCreate], kind: str, name: str) -> str:
         return ""
     note = " ".join(latest.note.split())
     preamble = _PREAMBLE.match(note)
-    cause = printable(note[preamble.end() :] if preamble else note)
+    return shorten_cause(note[preamble.end() :] if preamble else note)
+
+
+def shorten_cause(message: str) -> str:
+    """Return a message of Kubernetes as one short line."""
+    cause = printable(" ".join(message.split()))
     return cause if len(cause) <= MAX_CAUSE_LENGTH else f"{cause[:MAX_CAUSE_LENGTH]}..."

@@ -1,9 +1,17 @@
 // The charts on a service's page.
 
 const OBJECTIVE_TITLES = { ttft: "Time to first token", itl: "Inter-token latency", latency: "End-to-end latency" };
+function oldestWaitChart(service, objective) {
+  const lines = [
+    { name: "upper bound", values: service.past.max_wait, kind: "second", label: "at most" },
+    { name: "lower bound", values: service.past.slo_latency, kind: "main", label: "at least" },
+  ];
+  return chart({ title: "Wait of the oldest task", now: measuredValue(objective, service), at: service.past.at, lines, slo: objective.target, show: seconds });
+}
 function objectiveChart(service, objective, serverLines) {
+  if (isOldestWait(objective)) return oldestWaitChart(service, objective);
   const fleet = { name: "service", values: service.past[`slo_${objective.name}`], kind: "main", label: "service" };
-  const title = isOldestWait(objective) ? "Wait of the oldest task" : `${OBJECTIVE_TITLES[objective.name]}, ${objective.statistic}`;
+  const title = `${OBJECTIVE_TITLES[objective.name]}, ${objective.statistic}`;
   return chart({ title, now: measuredValue(objective, service), at: service.past.at,
     lines: [...serverLines, fleet], slo: objective.target, show: seconds });
 }
@@ -56,8 +64,8 @@ function charts(service) {
   found.push(replicasChart(service));
   if (weights.length) found.push(chart({ title: service.written ? "Routing weights" : "Routing weights, if enforced", now: plural(rows.length, "server"), at, lines: weights, show: percent }));
   found.push(inFlightChart(service), backlogChart(service));
-  if (past.rate.some((value) => value > 0)) found.push(chart({ title: "Requests per second", now: requestRate(service), at, show: count,
-    lines: [{ name: "requests", values: past.rate, kind: "main", label: "requests" }, ...(past.errors.some((value) => value > 0) ? [{ name: "errors", values: past.errors, kind: "odd", label: "errors" }] : [])] }));
+  if (past.rate.some((value) => value > 0)) found.push(chart({ title: service.backlog ? "Tasks per second" : "Requests per second", now: requestRate(service), at, show: count,
+    lines: [{ name: workOf(service), values: past.rate, kind: "main", label: workOf(service) }, ...(past.errors.some((value) => value > 0) ? [{ name: "errors", values: past.errors, kind: "odd", label: "errors" }] : [])] }));
   if ([...past.refused, ...past.late].some((value) => value > 0)) found.push(chart({ title: "SLO violations at the gateway, per second", now: `${count(service.refused)} refused, ${count(service.late)} late`, at, show: count,
     lines: [{ name: "refused", values: past.refused, kind: "odd", label: "refused" }, { name: "late because of their wait", values: past.late, kind: "waiting", label: "late" }] }));
   if (past.cache_hit_rate.some(known)) found.push(chart({ title: "Prefix cache hit rate", now: percent(service.cache_hit_rate), at, show: percent,

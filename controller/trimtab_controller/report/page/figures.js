@@ -5,9 +5,17 @@ const latencyObjectives = (service) => service.slo.objectives.filter((objective)
 const isOldestWait = (objective) => objective.statistic === "oldest wait"; // for workers without metrics
 const formatterOf = (objective) => (objective.name === "errors" ? (ratio) => `${Number((ratio * 100).toFixed(2))} %` : seconds);
 const targetText = (objective) => `${objective.is_default ? "default target" : "target"} ${formatterOf(objective)(objective.target)}`;
+const workOf = (service) => (service.backlog ? "tasks" : "requests");
+// Format a measured value, or the range in which the true one lies.
+function measuredText(objective) {
+  const format = formatterOf(objective), { measured, upper_bound: upperBound } = objective;
+  if (!objective.is_lower_bound) return format(measured);
+  if (!known(upperBound)) return `at least ${format(measured)}`;
+  return measured ? `${format(measured)} to ${format(upperBound)}` : `at most ${format(upperBound)}`;
+}
 function measuredValue(objective, service) {
-  if (known(objective.measured)) return h("span", { class: objective.violated ? "bad whole" : "whole" }, formatterOf(objective)(objective.measured));
-  return h("span", { class: "soft whole" }, ["idle", "asleep"].includes(service.standing?.is) ? "no requests" : "unknown");
+  if (known(objective.measured)) return h("span", { class: objective.violated ? "bad whole" : "whole" }, measuredText(objective));
+  return h("span", { class: "soft whole" }, ["idle", "asleep"].includes(service.standing?.is) ? `no ${workOf(service)}` : "unknown");
 }
 
 const inFlight = (service) => (known(service.in_flight) ? `${service.in_flight_is_partial ? "at least " : ""}${count(service.in_flight)}` : "unknown");
@@ -36,6 +44,7 @@ function strip(rows, service, field) {
 }
 // With cache-aware routing, the weights say little about where requests go.
 function routingFigure(rows, service) {
+  if (service.backlog && !service.has_routing) return h("span", { class: "no-routing" }); // keeps the cards' columns aligned
   const [field, title, missing] = service.prefix_aware ? ["share", "traffic", "not measured"] : ["weight", "weights", "none"];
   return h("span", { class: "figure" }, h("span", { class: "label" }, known(service.count) ? `${title} of ${plural(service.count, "server")}` : title),
     rows.some((row) => known(row[field])) ? strip(rows, service, field) : h("span", { class: "soft" }, missing));
@@ -51,10 +60,10 @@ const figure = (label, value, detail) => h("span", { class: "figure" }, h("span"
 function objectiveFigure(objective, service) {
   return figure(objective.label, [measuredValue(objective, service), objective.violated ? [" ", h("span", { class: "tag bad" }, "violated")] : null].flat(), targetText(objective));
 }
-const backlogFigure = ({ backlog }) => figure("backlog", known(backlog.waiting) ? `${count(backlog.waiting)} waiting` : "unknown", backlog.details);
+const backlogFigure = ({ backlog }) => (known(backlog.waiting) ? figure("backlog", `${count(backlog.waiting)} waiting`, backlog.details) : figure("backlog", "unknown"));
 const loadFigures = (service) => [
   service.backlog ? backlogFigure(service) : null,
-  service.backlog && !known(service.rate) ? null : figure("requests", requestRate(service), failureRates(service)),
+  service.backlog && !known(service.rate) ? null : figure(workOf(service), requestRate(service), failureRates(service)),
   figure("in flight", inFlight(service), known(service.limit) ? `limit ${service.limit}` : ""),
   figure("replicas", replicaCount(service), replicaBounds(service)),
 ].filter(Boolean);

@@ -29,17 +29,18 @@ function scaleUpNote({ scale_up: status }) {
 // List the notes to display: the SLO status, the scale-up status, slow instances, and the controller's notes that do not repeat the status.
 const NOTE_IMPLIED_BY_STATUS = { unknown: "no data", asleep: "held" };
 const NOTE_TITLES = {
-  slow: "Slow server", instance: "Unhealthy server", down: "Server down", held: "Blocked", overloaded: "Overloaded",
+  backlog: "Backlog unreadable", slow: "Slow server", instance: "Unhealthy server", down: "Server down", held: "Blocked", overloaded: "Overloaded",
   "no data": "No data", "not published": "Not published", "can wait": "Deferred", warning: "Warning",
 };
 function notesOf(service) {
   const rows = service.instances || [], others = (row) => median(rows.filter((other) => other !== row && known(other.latency)).map((other) => other.latency));
   const slow = rows.filter((row) => instanceProblem(row, rows, service) === "slow")
     .map((row) => ({ is: "slow", text: `${row.instance} has a mean latency of ${seconds(row.latency)}, against ${seconds(others(row))} on the others. Its weight is ${percent(row.weight)}.` }));
-  const more = [...slow, ...(service.notes || []).filter((note) => note.is !== NOTE_IMPLIED_BY_STATUS[service.standing?.is])].map((note) => ({ ...note, kind: note.is, tone: tone(note.is), is: `${NOTE_TITLES[note.is] ?? note.is}:` }));
+  const repeatsScaleUp = (note) => note.is === "held" && service.scale_up?.reasons.some((reason) => note.text.endsWith(reason));
+  const more = [...slow, ...(service.notes || []).filter((note) => note.is !== NOTE_IMPLIED_BY_STATUS[service.standing?.is] && !repeatsScaleUp(note))].map((note) => ({ ...note, kind: note.is, tone: tone(note.is), is: `${NOTE_TITLES[note.is] ?? note.is}:` }));
   return [standing(service), scaleUpNote(service), ...more.sort((a, b) => (b.tone === "bad") - (a.tone === "bad"))].filter(Boolean);
 }
-const tone = (word) => (["ejected", "down", "instance", "slow", "overloaded", "no data", "not published"].includes(word) ? "bad" : "wait");
+const tone = (word) => (["ejected", "down", "instance", "slow", "overloaded", "no data", "not published", "backlog"].includes(word) ? "bad" : "wait");
 const hasFault = (row, rows, service) => ["ejected", "down", "slow"].includes(instanceProblem(row, rows, service));
 const noteList = (notes) => (notes.length ? h("ul", { class: "notes" }, notes.map((note) => h("li", { class: note.tone }, h("b", {}, note.is), ` ${note.text}`))) : null);
 

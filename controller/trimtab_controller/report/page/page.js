@@ -3,6 +3,7 @@
 const REFRESH_MS = 3000, MAX_LABELS = 6;
 let answered = null, showAll = false;
 let draw = () => {}; // shows the last answer again
+let redrawAged = () => {}; // the same while no answer comes, with the ages that its figures have by now
 
 // The age changes with every refresh, so it stands beside the status, which screen readers announce.
 function showHeader(status, isOld, dataAge = "") {
@@ -59,9 +60,16 @@ async function refresh() {
     answered = Date.now();
     draw = () => render(place, ...build());
     draw();
+    const answeredAt = data?.now;
+    redrawAged = () => {
+      if (!data || place !== currentPlace()) return;
+      data.now = answeredAt + (Date.now() - answered) / 1000;
+      draw();
+    };
     if (data) showDataAge(data);
     else showHeader("", false);
   } catch (error) {
+    redrawAged();
     showHeader(answered ? `Trimtab has been unreachable since ${clock(answered / 1000)}` : "Trimtab is unreachable", true);
   }
 }

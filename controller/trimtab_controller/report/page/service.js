@@ -14,7 +14,7 @@ function instances(service) {
       count(row.signals.inFlight), count(row.signals.rate), ...(hasCache ? [percent(row.cache_hit_rate)] : []), shortenErrors(row.why, service.dependencies)];
   });
   const heads = [["server"], ["state"], ["weight", "n"], ...(service.prefix_aware ? [["share of requests", "n"]] : []), ...objectives.map((objective) => [objective.label, "n"]), ...(showsMean ? [["mean latency", "n"]] : []),
-    ["in flight", "n"], ["requests/s", "n"], ...(hasCache ? [["cache hits", "n"]] : []), ["reason for the weight", "long"]];
+    ["in flight", "n"], [`${workOf(service)}/s`, "n"], ...(hasCache ? [["cache hits", "n"]] : []), ["reason for the weight", "long"]];
   const caption = `Routing is cache-aware, so the weight is not the share of the requests.${service.share_not_measured ? ` The share is not measured: ${service.share_not_measured}.` : ""}`;
   return h("section", { class: "panel" }, h("h2", {}, "Servers"), table(heads, body, "servers", rows.map((row) => row.instance)), service.prefix_aware ? h("p", { class: "caption" }, caption) : null,
     left > 0 ? h("button", { id: "all", click: () => { showAll = true; draw(); } }, `Show ${left} more`) : null);
