@@ -71,7 +71,8 @@ def test_all_reports_agree_on_the_bounds_of_the_wait_and_on_the_verdict(
     assert running.metric("trimtab_slo_measured_seconds", **labels) == exported
 
 
-def test_status_shows_the_backlog_and_does_not_ask_to_drop_its_target(world, running, run):
+@pytest.mark.usefixtures("running")
+def test_status_shows_the_backlog_and_does_not_ask_to_drop_its_target(world, run):
     world.redis.rpush("tasks", "task")
     world.run_ticks(1)
     output = run("status")
@@ -79,7 +80,8 @@ def test_status_shows_the_backlog_and_does_not_ask_to_drop_its_target(world, run
     assert "cannot be measured" not in output
 
 
-def test_unschedulable_pods_are_named_with_the_reason_of_the_scheduler(world, running, run):
+@pytest.mark.usefixtures("running")
+def test_unschedulable_pods_are_named_with_the_reason_of_the_scheduler(world, run):
     condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": SCHEDULER_MESSAGE}
     pods = world.store.list("pods", world.namespace)
     names = sorted(pod["metadata"]["name"] for pod in pods if pod["metadata"]["labels"]["app"] == "chat")[:2]
