@@ -53,7 +53,9 @@ def test_missing_rules_are_logged_once_and_refused_heartbeats_prevent_sleep(worl
     world.redis.execute_command("ACL SETUSER", "reader", "on", ">password", "+@connection", "+cluster|slots", rules)
     (tmp_path / "url").write_text(virtual_redis.url.replace("://", "://reader:password@"))
     backlog = {"celery": "celery", "urlFile": str(tmp_path / "url")}
-    world.write_chat_policy(concurrency=None, backlog=backlog, scaling=SLEEPING)
+    world.write_chat_policy(
+        concurrency=None, signals=None, instances=None, slo={"latency": "1m"}, backlog=backlog, scaling=SLEEPING
+    )
     try:
         running = start()
         run_with_heartbeats(world, 4, running=0)
