@@ -69,7 +69,13 @@ def test_heartbeats_are_heard_although_another_channel_is_refused(broker, follow
     queue = ticks.read()
     assert ("worker.online" in advised_acl(queue), queue.backlog.why_running_unknown) == (True, "")
     heartbeat(broker, "celery@a", 2)
-    assert ticks.running() == {"celery@a": 2}
+    queue = ticks.read()
+    assert (queue.workers.heartbeats["celery@a"].running, "worker.online" in advised_acl(queue)) == (2, True)
+
+
+def test_refused_bindings_alone_get_advice(follow, user_url):
+    url = user_url(f"({CELERY_HEARTBEATS} &/0.celeryev/worker.online)")
+    assert "_kombu.binding.*" in advised_acl(follow(celery="celery", redis_url=url).read())
 
 
 @pytest.mark.parametrize("backlog", [CELERY, {"list": "celery"}], ids=["named", "recognized"])

@@ -168,6 +168,8 @@ def test_different_samples_of_prefetched_tasks_are_no_departures(broker, follow,
     ticks = follow(celery="celery")
     assert ticks.view().prefetched == 1000
     assert ticks.flow() == (0, 0)
+    broker.hdel("unacked", *broker.hkeys("unacked")[10:])
+    assert ticks.flow() == (0, 990)
 
 
 @pytest.mark.parametrize(

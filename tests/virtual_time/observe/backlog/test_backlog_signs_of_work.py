@@ -67,6 +67,13 @@ def test_a_worker_s_announcement_counts_as_a_heartbeat(broker, follow):
     assert ticks.running() == {"celery@a": 0}
 
 
+def test_one_tick_receives_heartbeats_only_once(broker, follow):
+    ticks = follow(celery="celery")
+    ticks.read()
+    heartbeat(broker, "celery@a", 0)
+    assert [ticks.running(after=0), ticks.running()] == [{}, {"celery@a": 0}]
+
+
 def test_policies_share_one_subscription_until_the_last_is_removed(broker, follow):
     reader = follow(celery="celery").reader
     policies = [backlog_policy({"celery": name}, name=name) for name in ("first", "second", "third")]

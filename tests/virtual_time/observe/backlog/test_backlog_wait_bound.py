@@ -49,9 +49,10 @@ def test_a_prefetched_task_takes_no_wait_from_a_list_that_no_task_has_left(broke
     assert ticks.view().max_wait_seconds == 30.0
 
 
-def test_a_due_job_keeps_its_wait_when_it_is_moved_to_the_list(broker, follow):
+@pytest.mark.parametrize("scripts", ["+eval_ro", "-eval_ro"], ids=["followed", "only counted"])
+def test_a_due_job_keeps_its_wait_when_it_is_moved_to_the_list(broker, follow, user_url, scripts):
     broker.zadd("rq:scheduled:default", {"job": START + 1})
-    ticks = follow(rq="default")
+    ticks = follow(rq="default", redis_url=user_url("~rq:*", "+@read", scripts))
     assert [ticks.view().max_wait_seconds for _ in range(3)] == [0.0, 15.0, 30.0]
     broker.delete("rq:scheduled:default")
     broker.rpush("rq:queue:default", "job")

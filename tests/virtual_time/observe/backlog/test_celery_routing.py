@@ -130,6 +130,7 @@ def test_without_access_to_the_bindings_only_the_queue_s_own_name_counts(broker,
 
 
 def test_malformed_entries_and_bindings_are_ignored(broker, follow):
-    broker.sadd("_kombu.binding.tasks", "", "images", "-" * 100_000 + "images")
+    broker.sadd("_kombu.binding.tasks", "", "images")
+    bind(broker, "images", exchange="tasks", key="resize", pattern=f"^{'.' * 1000}$")
     broker.hset("unacked", mapping={"a": "", "b": '[{}, "tasks", "\\x"]', "c": '[{}, "tasks", "resize"]'})
     assert follow(celery="images").view().prefetched == 0
