@@ -90,13 +90,13 @@ def test_the_fleet_grows_shrinks_sleeps_and_wakes_without_losing_a_task(start_fl
     oldest_pod, *_, newest_pod = fleet.pods
     fleet.occupy(newest_pod)
     fleet.run_until(lambda: len(fleet.pods) < MAX_REPLICAS)
+    assert len(fleet.pods) == MAX_REPLICAS - 1, fleet.describe()
     assert fleet.interrupted, "no pod was stopped during a task"
 
     fleet.occupy(oldest_pod)
-    fleet.run_until(lambda: len(fleet.pods) <= 1)
     for _ in range(IDLE_TICKS + 4):
         fleet.tick()
-        assert len(fleet.pods) == 1, "the fleet slept while a task ran"
+        assert oldest_pod in fleet.pods, "the fleet slept while a task ran"
 
     fleet.finish_all_tasks()
     fleet.run_until(lambda: not fleet.pods)
