@@ -94,7 +94,9 @@ def test_full_workers_beside_an_empty_list_do_not_meet_the_slo(world, start):
     world.write_chat_policy(**LIST, scaling=SCALING)
     for server in world.servers.values():
         server.rps = server.latency_seconds = 1.0
+    world.redis.rpush("tasks", "task")  # a list that has never been seen has no verdict either
     running = start()
+    world.redis.lpop("tasks")
     assert dashboard(running, world)["standing"]["is"] == "kept"
     world.run_ticks(4)
     standing = dashboard(running, world)["standing"]
