@@ -19,6 +19,7 @@ from trimtab_controller.decide.replicas.measure.backlog_rates import (
 from trimtab_controller.decide.replicas.measure.backlog_workers import Workers
 from trimtab_controller.decide.replicas.size.backlog_growth import growth_limit, track_growth
 from trimtab_controller.decide.replicas.size.backlog_reserve import charge_late_tasks, reserve_floor
+from trimtab_controller.decide.replicas.size.demand import STABILIZATION_SECONDS
 from trimtab_controller.decide.replicas.size.floor import Floor
 from trimtab_controller.model.backlog import BacklogView
 from trimtab_controller.model.backlog_state import BacklogState, GrowthState
@@ -70,17 +71,23 @@ def _size_without_backlog(workers: Workers, backlog: BacklogView, before: Backlo
     rates = update_running(before.rates, backlog, seconds)
     busy_replicas = (rates.running or 0.0) / max(rates.slots, 1.0)
     needed = min(workers.with_margin(busy_replicas, rates.speed.per_second), workers.ready)
-    # A step too far makes more tasks late where a startup is long beside the target.
-    fade_seconds = FADE_SECONDS * (1.0 + workers.warm_up_seconds / workers.target_seconds)
     state = replace(
         start_state(workers),
-        lasting_size=max(before.lasting_size * exp(-seconds / fade_seconds), needed),
+        lasting_size=max(_fade(workers, before.lasting_size, seconds), needed),
         rates=rates,
         needs=before.needs,
         all_ready_at=before.all_ready_at,
         reserve=before.reserve,
     )
     return BacklogSizing(Floor(state.lasting_replicas, Code.NoBacklog(replicas=state.lasting_replicas)), state)
+
+
+def _fade(workers: Workers, size: float, seconds: float) -> float:
+    """Return a size after a calm time. It waits for a fleet that is held larger, since that does not test it."""
+    # A step too far makes more tasks late where a startup is long beside the target.
+    fade_seconds = FADE_SECONDS * (1.0 + workers.warm_up_seconds / workers.target_seconds)
+    smallest_tested = (workers.replicas - 1) * exp(-STABILIZATION_SECONDS / fade_seconds)
+    return max(size * exp(-seconds / fade_seconds), min(size, smallest_tested))
 
 
 def _size_with_backlog(workers: Workers, backlog: BacklogView, before: BacklogState) -> BacklogSizing:
@@ -138,7 +145,8 @@ def _size_by_rates(workers: Workers, backlog: BacklogView, state: BacklogState) 
     for_arrivals = workers.with_margin(busy_replicas, speed)
     draining_replicas = _count_draining_replicas(workers, backlog, state, busy_replicas)
 
-    lasting_size = max(state.lasting_size, for_arrivals) if draining_replicas else state.lasting_size
+    # Arrivals add replicas only if tasks wait too long, but they keep those that already run.
+    lasting_size = max(state.lasting_size, for_arrivals if draining_replicas else min(for_arrivals, workers.ready))
     if arrivals.tasks > ENOUGH_TASKS / 2.0:
         lasting_size = min(lasting_size, for_arrivals)
     state = replace(state, lasting_size=lasting_size)
