@@ -74,12 +74,16 @@ def migrate_state(
 
 def _migrate_backlog(memory: dict[str, Any]) -> bool:
     """Convert the state that 0.14 kept for a backlog, and return whether there was one."""
-    backlog = memory.get("replicas", {}).get("backlog")
-    if not backlog or "lasting" not in backlog:
-        return False
-    backlog["lasting_size"] = backlog.pop("lasting")["replicas"]
-    backlog["sized_at"] = backlog["all_ready_at"] = memory["at"]
-    return True
+    clients = memory.get("clients") or {}
+    has_history = "backlog" in clients
+    if has_history:
+        clients["tasks"] = clients.pop("backlog")
+    backlog = memory.get("replicas", {}).get("backlog") or {}
+    has_steps = "lasting" in backlog
+    if has_steps:
+        backlog["lasting_size"] = backlog.pop("lasting")["replicas"]
+        backlog["sized_at"] = backlog["all_ready_at"] = memory["at"]
+    return has_history or has_steps
 
 
 def _infer_version(memory: Mapping[str, Any]) -> int:

@@ -48,9 +48,9 @@ class ClientHistory:
 
     Args:
         stalled_since: since when requests have waited while none has finished; None if some do.
-        backlog: None without a readable `backlog`.
+        tasks: None without a readable `backlog`.
     """
 
     readings: tuple[ClientReading, ...] = ()
     stalled_since: float | None = None
-    backlog: BacklogHistory | None = None
+    tasks: BacklogHistory | None = None

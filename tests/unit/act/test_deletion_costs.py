@@ -4,6 +4,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from support.decide.backlog_world import bare_policy, readings
 from support.decide.decide_world import KEY, hpa, instance, scale, snapshot, whole_policy
 
 from trimtab_common.deadline import Deadline
@@ -13,7 +14,7 @@ from trimtab_controller.act.deletion_costs import MAX_REFRESH_PATCHES, DeletionC
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.plan import HpaWrite, Plan
-from trimtab_controller.model.snapshot import Condition, Known, Snapshot
+from trimtab_controller.model.snapshot import Condition, Known, NotAsked, Snapshot
 from trimtab_controller.model.traffic import EndpointTraffic, Traffic
 
 BUSY = EndpointTraffic(running=1)
@@ -54,11 +55,11 @@ class Fleet:
         rows = [instance(pod.name, pod=pod.name, deletion_cost=pod.deletion_cost) for pod in pods]
         return snapshot(rows, **{"hpa": hpa(1, 2), "scale": scale(3), "traffic": Known(self.traffic), **fields})
 
-    def tick(self, after=None, mode="enforce", **fields):
+    def tick(self, after=None, mode="enforce", policy=None, **fields):
         service = self.service(**fields)
         write = after and HpaWrite("models", "h", service.hpa.value.spec, after.value.spec, "")
         deadline = Deadline.after(5, self.clock)
-        self.writer.update(whole_policy(mode=mode), Plan(KEY, 0, hpa=write), service, self.fence, deadline)
+        self.writer.update(policy or whole_policy(mode=mode), Plan(KEY, 0, hpa=write), service, self.fence, deadline)
         return self.costs()
 
     def costs(self):
@@ -177,3 +178,17 @@ def test_a_deleted_pod_is_no_failure(fleet):
 def test_only_the_policys_leader_writes(fleet, lost):
     fleet.fence = replace(fleet.fence, **{lost: lambda *_: False})
     assert fleet.tick() == {}
+
+
+def tick_workers(fleet, busy):
+    return fleet.tick(policy=bare_policy(), traffic=NotAsked(), **readings(busy_instances=busy))
+
+
+def test_idle_workers_of_a_backlog_go_first_and_missing_reports_lower_no_cost(fleet):
+    costs = [tick_workers(fleet, busy) for busy in (("a", "b"), ("b",), None)]
+    assert costs == [{"a": "2", "b": "2"}, {"b": "2"}, {"b": "2"}]
+
+
+def test_workers_get_no_warning_without_the_permission(fleet):
+    fleet.errors["a"] = Denied("Kubernetes", "cannot patch pods")
+    assert (tick_workers(fleet, ("a",)), fleet.patches, fleet.warnings) == ({}, 1, [])

@@ -15,7 +15,15 @@ from trimtab_controller.model.snapshot import NotAsked
 
 TARGET = {"latency": "1m"}
 FLOW = BacklogFlow(15.0, before=5, still_listed=2)
-ONLY_THE_WAIT = "covers only the wait in Redis"
+ONLY_THE_WAIT = "covers only the wait in the broker"
+
+
+def waited(least, most, listed=5, **fields):
+    return readings(listed, flow=FLOW, oldest_wait_seconds=least, max_wait_seconds=most, **fields)
+
+
+def empty(**fields):
+    return readings(oldest_wait_seconds=0.0, max_wait_seconds=0.0, **fields)
 
 
 def watched(minutes=2.0, **spec):
@@ -28,13 +36,18 @@ def watched(minutes=2.0, **spec):
 @pytest.mark.parametrize(
     ("fields", "status", "text"),
     [
-        pytest.param(readings(5, flow=FLOW, oldest_wait_seconds=60.0), "kept", ONLY_THE_WAIT, id="on time"),
-        pytest.param(readings(5, flow=FLOW, oldest_wait_seconds=61.0), "over", "oldest wait 61 s", id="late"),
-        pytest.param(readings(5, oldest_wait_seconds=61.0), "over", ONLY_THE_WAIT, id="late at the first reading"),
+        pytest.param(waited(45.0, 60.0), "kept", ONLY_THE_WAIT, id="on time"),
+        pytest.param(waited(60.0, 75.0), "unknown", "60 to 75 s", id="the bounds enclose the target"),
+        pytest.param(waited(15.0, None), "unknown", "at least 15 s", id="it waited before the first reading"),
+        pytest.param(waited(61.0, 76.0), "over", "oldest wait 61 to 76 s", id="late"),
+        pytest.param(waited(0.0, None, listed=0), "unknown", "for an unknown time", id="waiting tasks may be hidden"),
+        pytest.param(empty(unseen_queues=("tasks",), was_touched=True), "kept", "", id="seen by an earlier process"),
+        pytest.param(empty(stranded=3), "unknown", "3 tasks were taken by a worker that is gone", id="stranded"),
+        pytest.param(waited(61.0, 76.0, stranded=3), "over", "a worker that is gone", id="late and stranded"),
         pytest.param(readings(5, why_only_length="equal items"), "unknown", "equal items", id="only the length"),
         pytest.param(readings(5, flow=FLOW), "unknown", "5 waiting, for an unknown time", id="unknown age"),
-        pytest.param(readings(was_touched=True), "kept", ONLY_THE_WAIT, id="taken at once"),
-        pytest.param(readings(was_touched=False, running=1), "kept", ONLY_THE_WAIT, id="only running"),
+        pytest.param(empty(was_touched=True), "kept", ONLY_THE_WAIT, id="taken at once"),
+        pytest.param(empty(was_touched=False, running=1), "kept", ONLY_THE_WAIT, id="only running"),
         pytest.param(readings(was_touched=False), "idle", "no tasks", id="idle"),
         pytest.param(UNREADABLE, "unknown", "NOPERM", id="unreadable"),
     ],
@@ -45,37 +58,37 @@ def test_workers_without_metrics_are_judged_by_the_oldest_wait(fields, status, t
     assert text in explanation
 
 
-def test_a_task_that_waited_before_the_first_reading_is_not_called_on_time():
-    controller = watched()
-    controller.tick(bare_workers(), **readings(5, oldest_wait_seconds=0.0))
-    of_unknown_age = controller.tick(bare_workers(), **readings(5, flow=FLOW, oldest_wait_seconds=15.0))
-    arrived_later = controller.tick(bare_workers(), **readings(5, flow=FLOW, oldest_wait_seconds=15.0))
-    assert [slo_status(plan.level)[0] for plan in (of_unknown_age, arrived_later)] == ["unknown", "kept"]
+@pytest.mark.parametrize("was_touched", [None, False])
+def test_a_queue_that_has_never_been_seen_is_named_and_not_met(was_touched):
+    controller = Controller(bare_policy(slo=TARGET, backlog={"celery": ["celery", "imgs"]}))
+    plan = controller.tick(bare_workers(), **empty(unseen_queues=("imgs",), was_touched=was_touched))
+    status, explanation = slo_status(plan.level)
+    assert status != "kept"
+    assert "the queue imgs has never been seen" in explanation
+
+
+def test_workers_with_metrics_do_not_meet_the_slo_beside_a_queue_that_has_never_been_seen():
+    controller = Controller(policy(backlog={"list": "tasks"}, slo=TARGET))
+    assert slo_status(controller.tick(workers(0.5), **empty(unseen_queues=("tasks",))).level)[0] == "unknown"
 
 
 @pytest.mark.parametrize(("seconds", "status"), [(30.0, "kept"), (90.0, "over")])
 def test_a_first_reading_takes_the_wait_of_the_previous_evaluation_once(seconds, status):
     controller = watched()
-    controller.tick(bare_workers(), **readings(5, flow=FLOW, oldest_wait_seconds=seconds))
+    controller.tick(bare_workers(), **waited(seconds, seconds + 15.0))
     first, second = (slo_status(controller.tick(bare_workers(), **readings(5)).level) for _ in range(2))
     assert (first[0], second[0]) == (status, "unknown")
     assert "from the previous evaluation" in first[1]
 
 
-@pytest.mark.parametrize(("kind", "status"), [("celery", "unknown"), ("list", "kept")])
-def test_the_length_alone_does_not_show_that_no_celery_task_waits(kind, status):
-    plan = watched(backlog={kind: "tasks"}).tick(bare_workers(), **readings(why_only_length="NOPERM"))
-    assert slo_status(plan.level)[0] == status
-
-
 def test_the_assumed_target_is_judged_and_named_as_the_default():
-    plan = watched(slo={}).tick(bare_workers(), **readings(5, flow=FLOW, oldest_wait_seconds=90.0))
-    assert slo_report(plan.level)["explanation"].startswith("oldest wait 90 s, default target 60 s: violated")
+    plan = watched(slo={}).tick(bare_workers(), **waited(90.0, 105.0))
+    assert slo_report(plan.level)["explanation"].startswith("oldest wait 90 to 105 s, default target 60 s: violated")
     assert not [hold for hold in plan.holds if hold.field.startswith("slo")]
 
 
 def test_an_error_target_without_metrics_is_not_met():
-    plan = watched(slo=TARGET | {"errors": "1%"}).tick(bare_workers(), **readings(was_touched=True))
+    plan = watched(slo=TARGET | {"errors": "1%"}).tick(bare_workers(), **empty(was_touched=True))
     assert slo_status(plan.level) == ("unknown", "no data for error rate")
 
 
@@ -116,6 +129,13 @@ def test_workers_count_as_full_by_the_share_of_the_ticks(running, status):
     controller = Controller(policy(backlog={"list": "tasks"}, slo=TARGET))
     plans = [controller.tick(workers(count), **readings()) for count in islice(cycle(running), 40)]
     assert slo_status(plans[-1].level)[0] == status
+
+
+@pytest.mark.parametrize(("least", "status"), [(45.0, "unknown"), (75.0, "over")])
+def test_the_backlog_alone_proves_a_violation_while_the_metrics_are_missing(least, status):
+    controller = Controller(policy(backlog={"list": "tasks"}, slo=TARGET))
+    plan = controller.tick(bare_workers(), metrics_problem="Prometheus is down", **waited(least, least + 15.0))
+    assert slo_status(plan.level)[0] == status
 
 
 def test_one_long_task_is_no_hidden_backlog():

@@ -91,18 +91,24 @@ def judge_oldest_wait(
         history = replace(history, stranded=max(history.stranded, before.stranded))
     else:
         objective = _judge_wait(objective, backlog, history, ONLY_THE_WAIT)
-    return doubt_unseen_tasks(objective, spec, history), *errors
+    return _doubt_unseen_tasks(objective, spec, history), *errors
 
 
 def _judge_wait(objective: Objective, backlog: BacklogView, history: BacklogHistory, note: str) -> Objective:
-    """Judge the oldest wait. A violation needs its lower bound, and `met` its upper one."""
+    """Judge the oldest wait, or say why it is unknown."""
     if backlog.was_touched is False and not (backlog.waiting or backlog.running):
         return objective
-    least, most = history.wait_seconds, history.max_wait_seconds
-    if least is None or (not least and most is None):
+    least = history.wait_seconds
+    if least is None or (not least and history.max_wait_seconds is None):
         why = backlog.why_only_length or "the oldest task was there before Trimtab began to follow the backlog"
         return replace(objective, note=f"{backlog.waiting:,} waiting, for an unknown time: {why}")
-    objective = replace(objective, measured=least, is_lower_bound=most != least, note=note)
+    return _judge_bounds(replace(objective, note=note), least, history)
+
+
+def _judge_bounds(objective: Objective, least: float, history: BacklogHistory) -> Objective:
+    """Judge a wait of at least `least` seconds. A violation needs that bound, and `met` the upper one."""
+    most = history.max_wait_seconds
+    objective = replace(objective, measured=least, is_lower_bound=most != least)
     if objective.is_lower_bound:
         objective = replace(objective, upper_bound=most)
     if least > objective.target:
@@ -110,11 +116,10 @@ def _judge_wait(objective: Objective, backlog: BacklogView, history: BacklogHist
     return replace(objective, violated=False) if most is not None and most <= objective.target else objective
 
 
-def doubt_unseen_tasks(objective: Objective, spec: Spec, history: BacklogHistory | None) -> Objective:
+def _doubt_unseen_tasks(objective: Objective, spec: Spec, history: BacklogHistory) -> Objective:
     """Withdraw the verdict `met` from a latency while tasks are stranded, or a queue has never been seen."""
-    if history is None or spec.backlog is None or objective.name != LATENCY:
-        return objective
-    unseen = [name for name in spec.backlog.names if name not in history.seen_queues]
+    names = () if spec.backlog is None else spec.backlog.names
+    unseen = [name for name in names if name not in history.seen_queues]
     if history.stranded:
         note = STRANDED.format(tasks=history.stranded)
     elif unseen and not objective.violated:
@@ -128,9 +133,18 @@ def doubt_unseen_tasks(objective: Objective, spec: Spec, history: BacklogHistory
     return replace(objective, violated=None, note=note)
 
 
-def doubt_full_workers(objective: Objective, history: BacklogHistory | None) -> Objective:
+def review_by_backlog(objective: Objective, spec: Spec, history: BacklogHistory | None) -> Objective:
+    """Correct the verdict of the workers' metrics with what their backlog shows."""
+    if history is None or objective.name != LATENCY:
+        return objective
+    waited_seconds = history.wait_seconds or 0.0
+    if not (objective.violated or objective.is_default) and waited_seconds > objective.target:
+        objective = _judge_bounds(Objective(LATENCY, objective.target, statistic=OLDEST_WAIT), waited_seconds, history)
+    return _doubt_unseen_tasks(_doubt_full_workers(objective, history), spec, history)
+
+
+def _doubt_full_workers(objective: Objective, history: BacklogHistory) -> Objective:
     """Withdraw the verdict `met` from a latency while the workers stay full beside an empty backlog."""
-    is_doubtful = history is not None and history.full_share > MAX_FULL_SHARE
-    if is_doubtful and objective.name == LATENCY and objective.violated is False:
+    if history.full_share > MAX_FULL_SHARE and objective.violated is False:
         return replace(objective, violated=None, note=HIDDEN_BACKLOG)
     return objective

@@ -217,7 +217,7 @@ def _plan_while_running(
 def _why_awake_without_work(use_evidence: Reason | None, missing: str) -> Reason | None:
     """Return why a service does not count as idle although nothing seems to wait or run; None otherwise."""
     if use_evidence is not None:
-        return use_evidence if use_evidence.code is Code.TasksScheduled else None
+        return use_evidence if use_evidence.code in {Code.TasksScheduled, Code.TasksAwaitWorker} else None
     return Code.MissingData(what=missing) if missing else None
 
 

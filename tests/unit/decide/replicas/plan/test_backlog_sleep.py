@@ -12,10 +12,10 @@ from trimtab_controller.model.snapshot import Callers, Known
 SLEEPING = SCALING | {"minReplicas": 0, "idleAfter": "1m"}
 NOBODY = {"callers": Known(Callers())}
 SIGNS_OF_NO_WORK = {
-    "list": {"was_touched": False},
+    "list": {"was_touched": False, "hides_running_tasks": True},
     "rq": {"was_touched": False, "running": 0},
     "dramatiq": {"was_touched": False, "running": 0},
-    "celery": {"was_touched": False, "running": 0, "reporting_workers": 2},
+    "celery": {"was_touched": False, "running": 0, "is_scheduled_in_workers": True},
 }
 """What the broker shows of two idle workers."""
 
@@ -70,8 +70,13 @@ def test_a_plain_list_never_sleeps_without_idle_after():
         pytest.param("rq", quiet("rq", running=1), "", id="a task runs"),
         pytest.param("celery", quiet("celery", scheduled=1), "not due yet", id="Celery holds a scheduled task"),
         pytest.param("celery", quiet("celery", running=1), "", id="a heartbeat reports a task"),
-        pytest.param("celery", quiet("celery", reporting_workers=1), "1 of 2 ready pods", id="a worker is silent"),
-        pytest.param("list", quiet("list", reporting_workers=0), "0 of 2 ready pods", id="Celery as a plain list"),
+        pytest.param(
+            "celery", quiet("celery", why_running_unknown="1 of 2 pods"), "1 of 2 pods", id="a worker is silent"
+        ),
+        pytest.param("list", quiet("list", why_running_unknown="0 of 2"), "0 of 2", id="Celery as a plain list"),
+        pytest.param(
+            "rq", quiet("rq", stranded=1, awaiting_worker=1), "until a worker", id="a killed worker left a task"
+        ),
         pytest.param("list", NOBODY | UNREADABLE, "NOPERM", id="unreadable"),
         pytest.param("list", quiet("list", was_touched=None), "has come and gone", id="only the length"),
         pytest.param("rq", quiet("rq", running=None), "does not show the running tasks", id="hidden running tasks"),
@@ -117,6 +122,7 @@ def test_a_tick_in_which_a_task_may_have_started_unseen_restarts_the_idle_time(g
         pytest.param("celery", measured(rate=1.0), {"was_touched": None, "running": None}, True, id="only the length"),
         pytest.param("rq", measured(), {}, True, id="the broker stands in for blind metrics"),
         pytest.param("rq", measured(), {"running": None}, False, id="both are blind"),
+        pytest.param("celery", measured(), {"hides_running_tasks": True}, False, id="the broker hides some tasks"),
         pytest.param("rq", measured(rate=1.0), {"running": 1}, False, id="the broker contradicts the metrics"),
     ],
 )
@@ -134,7 +140,9 @@ def test_metrics_prove_idleness_only_once_they_have_counted_a_task(kind, first_m
         pytest.param("list", quiet("list", 1), True, id="a task waits"),
         pytest.param("list", quiet("list", was_touched=True), False, id="another worker took it"),
         pytest.param("celery", quiet("celery", prefetched=1), True, id="a stopped worker left a prefetched task"),
-        pytest.param("dramatiq", quiet("dramatiq", running=1), True, id="a stopped worker left a task unfinished"),
+        pytest.param(
+            "dramatiq", quiet("dramatiq", awaiting_worker=1), True, id="a stopped worker left a task unfinished"
+        ),
         pytest.param("celery", quiet("celery", running=1), False, id="a stopping worker finishes its task"),
         pytest.param("celery", quiet("celery", scheduled=1), False, id="a countdown that is not due"),
         pytest.param("rq", quiet("rq", scheduled=1), False, id="a job that is not due"),

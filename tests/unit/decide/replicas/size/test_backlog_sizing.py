@@ -1,7 +1,6 @@
-"""Workers without metrics follow their list, in a closed loop through `decide()`."""
+"""Workers follow their list, in a closed loop through `decide()`."""
 
 from dataclasses import replace
-from itertools import pairwise
 
 import pytest
 from support.decide.tables import table
@@ -29,9 +28,12 @@ def paced(rps, start=0.0, end=7200.0):
 class Service(Trimtab):
     """Workers of one thread that start in 30 s, under a target of a minute. Their number follows the HPA's minimum."""
 
-    def __init__(self, arrivals, *, seconds=1.0, replicas=1, dependency=0, broker="list", most=100, **options):
+    def __init__(
+        self, arrivals, *, seconds=1.0, replicas=1, dependency=0, broker="list", most=100, traits=(), **options
+    ):
         durations = [seconds(at) if callable(seconds) else seconds for at in arrivals]
         scene = BacklogScene(0, Load.STEADY, broker, 1, 30.0, 60, replicas, most, dependency, arrivals, durations)
+        scene = replace(scene, **dict(traits))
         super().__init__(scene, **options)
         self.fleet = WorkerFleet(scene, replicas, has_metrics=options.get("has_metrics", False))
         self.sizes = []
@@ -55,9 +57,6 @@ class Service(Trimtab):
             reasons = [each.reason for each in (*self.plan.changes, *self.plan.holds)]
             self.codes |= {each.code for reason in reasons for each in (reason, *reason.more)}
         return self
-
-    def minutes_of_steps_down(self):
-        return [tick / 4 for tick, (before, after) in enumerate(pairwise(self.sizes), start=2) if after < before]
 
 
 SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": 100}
@@ -92,27 +91,47 @@ def test_slow_tasks_add_replicas_before_any_has_left():
     assert Service(20 * [1.0], seconds=600.0).run(minutes=0.5).sizes[-1] == 2
 
 
-def test_a_calm_fleet_loses_a_fifth_every_three_minutes():
-    service = Service([], replicas=20).run(minutes=18)
-    assert list(dict.fromkeys(service.sizes)) == [20, 16, 12, 9, 7]
-    assert [after - before for before, after in pairwise(service.minutes_of_steps_down())] == [3.0, 3.0, 3.0]
+def test_a_calm_fleet_shrinks_slowly_and_by_one_replica_at_a_time():
+    sizes = list(dict.fromkeys(Service([], replicas=10).run(minutes=60).sizes))
+    assert sizes == [10, 9, 8, 7, 6, 5, 4, 3, 2]
 
 
-def test_each_step_down_that_causes_a_backlog_postpones_the_next():
-    steps = Service(paced(1.7), replicas=2).run(minutes=110).minutes_of_steps_down()
-    assert len([minute for minute in steps if minute < 40]) > len([minute for minute in steps if minute > 50])
+def test_threaded_workers_of_a_plain_list_keep_the_replicas_of_a_load_that_has_stepped_up():
+    arrivals = [*paced(0.2, end=300.0), *paced(8 * 8 / 30.0, start=300.0)]
+    service = Service(arrivals, seconds=30.0, traits={"threads": 8, "target_seconds": 120}).run(minutes=8)
+    assert min(service.run(minutes=8).sizes[32:]) >= 8
+
+
+@pytest.mark.parametrize("threads", [1, 4])
+def test_half_idle_workers_that_acknowledge_late_do_not_grow(threads):
+    traits = {"threads": threads, "late_multiplier": 1}
+    service = Service(paced(threads / 20.0), seconds=30.0, replicas=3, broker="celery", traits=traits)
+    assert max(service.run(minutes=10).sizes) == 3
+
+
+@pytest.mark.parametrize("broker", ["celery", "rq", "list"])
+def test_pods_that_load_a_model_after_they_are_ready_are_not_taken_for_a_dependency(broker):
+    service = Service(paced(4.0, start=60.0), broker=broker, traits={"load_seconds": 75.0}).run(minutes=10)
+    assert Code.WorkersDoNotHelp not in service.codes
+    assert service.sizes[-1] >= 4
+
+
+@pytest.mark.parametrize(("broker", "seconds"), [("celery", 105.0), ("rq", 105.0), ("list", 30.0)])
+def test_the_learned_startup_ends_when_a_pod_is_seen_to_consume(broker, seconds):
+    service = Service(paced(4.0, start=60.0), broker=broker, traits={"load_seconds": 75.0}).run(minutes=5)
+    assert service._state.replicas.warm_ups[-1].seconds == seconds
 
 
 def test_a_size_beyond_the_maximum_does_not_delay_the_way_down():
     service = Service(paced(50.0, end=120.0), replicas=5, most=5).run(minutes=2)
     service.edit = lambda seen: replace(seen, backlog=Known(BacklogView(0)), queue=Known(QueueView(0, 0)))
-    assert service.run(minutes=10).sizes[-1] < 5
+    assert service.run(minutes=30).sizes[-1] < 5
 
 
 def test_a_wake_does_not_return_to_the_size_before_the_sleep():
     service = Service([], replicas=10).run(minutes=1)
     service.edit = lambda seen: replace(seen, instances=(), scale=Known(ScaleView(0, 0)))
-    assert service.run(minutes=0.25)._state.replicas.backlog.lasting.replicas == 1
+    assert service.run(minutes=0.25)._state.replicas.backlog.lasting_replicas == 1
 
 
 @table(
@@ -126,10 +145,10 @@ def test_workers_that_hang_do_not_reach_the_maximum(seconds, most):
 
 
 def test_a_saturated_dependency_returns_the_fleet_to_its_useful_size_and_is_tried_again():
-    service = Service(paced(3.0), dependency=2).run(minutes=4)
+    service = Service(paced(3.0), dependency=2).run(minutes=7)
     assert service.sizes[-1] <= 4 < max(service.sizes)
     assert Code.WorkersDoNotHelp in service.codes
-    assert service.run(minutes=15).sizes[-1] > service.sizes[15]
+    assert service.run(minutes=15).sizes[-1] > service.sizes[27]
 
 
 def test_an_overload_names_the_tasks_that_run():
@@ -150,8 +169,8 @@ def test_an_unreadable_backlog_keeps_the_replicas_and_restarts_the_calm():
     assert set(service.run(minutes=30).sizes) == {10}
     assert Code.MissingData in service.codes
     service.edit = lambda seen: seen
-    assert set(service.run(minutes=2.5).sizes) == {10}
-    assert service.run(minutes=7).sizes[-1] < 10
+    assert set(service.run(minutes=5).sizes) == {10}
+    assert service.run(minutes=10).sizes[-1] < 10
 
 
 @table(
@@ -168,15 +187,37 @@ def test_a_policy_with_no_better_measure_grows_and_shrinks_by_its_backlog(sectio
     service = Service(paced(4.0, end=180.0)).with_spec(**sections)
     cpu = {Signal.CPU: Fresh(0.1, 1.0)} if "signals" in sections else {}
     service.edit = lambda seen: replace(seen, instances=tuple(replace(pod, signals=cpu) for pod in seen.instances))
-    service.run(minutes=40)
+    service.run(minutes=60)
     assert Code.BacklogDemand in service.codes
-    assert service.sizes[-1] == 1
+    assert service.sizes[-1] < 4
 
 
-def test_workers_with_metrics_keep_the_capacity_model():
-    service = Service(paced(4.0), has_metrics=True).run(minutes=10)
-    assert service.sizes[-1] >= 4
-    assert Code.BacklogDemand not in service.codes
+@table(
+    ("options", "sections", "is_sized_by_backlog"),
+    {
+        "the flow is known": ({}, None, True),
+        "only the length is": ({"is_length_only": True}, None, False),
+        "they are a server's": (
+            {},
+            {"signals": {"preset": "fastapi"}, "instances": {"selector": {"service": "m"}}},
+            False,
+        ),
+    },
+)
+def test_metrics_size_workers_only_where_the_backlog_cannot(options, sections, is_sized_by_backlog):
+    service = Service(paced(4.0), has_metrics=True, **options)
+    if sections:
+        service.with_spec(**sections)
+    assert service.run(minutes=10).sizes[-1] >= 4
+    assert (Code.BacklogDemand in service.codes) is is_sized_by_backlog
+
+
+def test_workers_with_metrics_keep_their_method_through_an_outage_and_drop_it_with_the_flow():
+    service = Service(paced(4.0), has_metrics=True).run(minutes=2)
+    service.edit = lambda seen: replace(seen, backlog=Unknown("timed out"), queue=Unknown("timed out"))
+    assert service.run(minutes=0.5)._state.replicas.backlog.rates.speed.per_second
+    service.edit = lambda seen: replace(seen, backlog=Known(BacklogView(0, why_only_length="equal items")))
+    assert service.run(minutes=0.25)._state.replicas.backlog is None
 
 
 @table(
@@ -199,6 +240,8 @@ def test_a_restart_of_the_controller_keeps_all_that_was_measured():
 
 
 @pytest.mark.integration
-def test_the_previous_release_keeps_the_state_of_the_backlog():
-    state = Service(paced(4.0)).run(minutes=2)._state
-    assert rewritten_by_previous_release("models/m", state).replicas == state.replicas
+def test_a_rollback_and_another_upgrade_go_on_from_the_running_replicas():
+    service = Service(paced(4.0)).run(minutes=10)
+    replicas = service.sizes[-1]
+    service._state = rewritten_by_previous_release("models/m", service._state)
+    assert set(service.run(minutes=3).sizes[-12:]) == {replicas}

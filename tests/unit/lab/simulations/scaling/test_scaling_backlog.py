@@ -30,6 +30,24 @@ def test_redis_shows_what_has_stayed_and_only_celerys_prefetched_tasks(broker, l
     assert (backlog.listed, backlog.prefetched, backlog.flow) == (listed, prefetched, flow)
 
 
+def test_a_worker_that_acknowledges_late_shows_its_running_task_as_prefetched():
+    fleet = WorkerFleet(replace(TEN_TASKS, broker="celery", late_multiplier=1), 1)
+    fleet.run_until(15.0)
+    assert (fleet.listed, fleet.read_backlog(None, 15.0).prefetched) == (8, 1)
+
+
+def test_a_new_worker_takes_no_task_while_it_loads_its_model():
+    fleet = WorkerFleet(replace(TEN_TASKS, load_seconds=45.0), 0)
+    fleet.resize(1)
+    fleet.run_until(80.0)
+    assert fleet.taken == 1
+
+
+def test_the_default_scenes_have_the_traits_of_real_workers():
+    labels = {label for seed in range(56) for label in draw_scene(seed).labels}
+    assert {"loads a model", "acks late", "one batch"} <= labels
+
+
 def test_a_removed_worker_is_paid_for_until_its_task_ends():
     fleet = WorkerFleet(TEN_TASKS, 2)
     fleet.run_until(15.0)
