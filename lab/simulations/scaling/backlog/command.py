@@ -15,9 +15,9 @@ from lab.simulations.scaling.backlog.workers import WorkerFleet
 BASELINE = "keda"
 RUNAWAY_SECONDS = 900.0
 """A fleet that spends this long at its maximum has run away."""
-MIN_MET_PERCENT = 72.0
-GOAL_MET_PERCENT = 85.0
-MAXIMA = {"late_ratio": 0.6, "hours_ratio": 0.62, "runaway_%": 6.0}
+MIN_MET_PERCENT = 78.0
+GOAL_MET_PERCENT = 88.0
+MAXIMA = {"late_ratio": 0.5, "hours_ratio": 0.6, "runaway_%": 6.0}
 MIN_SCENES_TO_FAIL = 200
 """The variance between scenes is high, so a smaller sample often misses a limit by chance."""
 

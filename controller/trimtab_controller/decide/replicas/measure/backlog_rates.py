@@ -57,8 +57,8 @@ def update_rates(before: BacklogRates, backlog: BacklogView, ready: int, workers
 
     if not expected:
         shows_speed = was_busy and (started > 0.0 or _was_full(flow, ready))
-    elif started > expected:  # the first tasks of new replicas can only be left out if their slots are known
-        shows_speed = bool(before.slots) or not added
+    elif started > expected:  # with unknown slots, the first tasks of new replicas cannot be left out
+        shows_speed = bool(before.slots) or (workers.are_consuming and not added)
     else:
         shows_speed = _was_full(flow, ready) and workers.are_consuming
     return replace(rates, speed=_add(before.speed, started, replica_seconds, flow.seconds)) if shows_speed else rates

@@ -28,6 +28,8 @@ from trimtab_controller.model.reason import Code, Reason
 
 FADE_SECONDS = 1200.0
 """The time constant with which a fleet shrinks while nothing waits. Longer follows a falling load later."""
+SURGE_DRAIN_SHARE = 0.5
+"""A surge's backlog gets at most this share of the replicas for its arrivals. Higher drains sooner, but overshoots."""
 
 
 class BacklogSizing(NamedTuple):
@@ -172,7 +174,9 @@ def _count_draining_replicas(
     present = backlog.waiting / state.rates.speed.per_second
     growth = max(busy_replicas - workers.ready, 0.0) * starting_seconds
     allowed = workers.allowed_wait_seconds * workers.ready
-    return max(present + growth - allowed, 0.0) / workers.drain_seconds(backlog.oldest_wait_seconds or 0.0)
+    replicas = max(present + growth - allowed, 0.0) / workers.drain_seconds(backlog.oldest_wait_seconds or 0.0)
+    is_surge = busy_replicas > workers.ready
+    return min(replicas, SURGE_DRAIN_SHARE * busy_replicas) if is_surge else replicas
 
 
 def _size_without_speed(workers: Workers, backlog: BacklogView, state: BacklogState) -> BacklogSizing:

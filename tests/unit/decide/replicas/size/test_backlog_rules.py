@@ -51,11 +51,16 @@ def test_an_older_backlog_has_less_time_to_drain(waited, replicas):
     assert replicas_for(view, workers=FOUR._replace(target_seconds=800.0), arriving_rps=2.0) == replicas
 
 
-@pytest.mark.parametrize(("all_ready_at", "replicas"), [(1000.0, 20), (970.0, 12)], ids=["just asked", "nearly ready"])
+@pytest.mark.parametrize(("all_ready_at", "replicas"), [(1000.0, 12), (970.0, 9)], ids=["just asked", "nearly ready"])
 def test_a_backlog_grows_only_for_the_rest_of_a_startup(all_ready_at, replicas):
-    view = backlog(108, before=68, still_listed=8)
+    view = backlog(50, before=68, still_listed=8)
     workers = FOUR._replace(replicas=8)
     assert replicas_for(view, workers=workers, arriving_rps=7.99, all_ready_at=all_ready_at) == replicas
+
+
+@pytest.mark.parametrize(("arriving_rps", "replicas"), [(7.99, 12), (2.0, 32)], ids=["a surge", "a batch"])
+def test_a_surge_gets_at_most_half_as_many_replicas_again_as_its_arrivals_need(arriving_rps, replicas):
+    assert replicas_for(backlog(490, before=500, still_listed=440), arriving_rps=arriving_rps) == replicas
 
 
 @pytest.mark.parametrize(("running", "is_backlog"), [(6, False), (7, True), (None, True)])
@@ -144,6 +149,7 @@ def test_a_reserve_keeps_running_replicas_until_it_ends_and_starts_none(until, r
         "new replicas with unknown slots": (FOUR._replace(ready=6), 0.0, 83, False),
         "the same fleet is faster": (FOUR, 0.0, 83, True),
         "the same fleet is slower": (FOUR, 0.0, 30, True),
+        "new replicas may end their first tasks together": (FOUR._replace(unproven=2), 0.0, 83, False),
         "pods may still be loading": (FOUR._replace(unproven=2), 0.0, 30, False),
     },
 )

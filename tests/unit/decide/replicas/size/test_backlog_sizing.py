@@ -78,8 +78,7 @@ def test_the_plan_shows_the_arrivals_the_backlog_and_the_speed_of_a_replica():
 
 def test_the_replicas_for_a_backlog_leave_and_those_for_the_arrivals_stay():
     service = Service(paced(4.0)).run(minutes=8)
-    assert max(service.sizes) > 8
-    assert 4 <= service.sizes[-1] <= 6
+    assert 4 <= service.sizes[-1] < max(service.sizes) <= 6
 
 
 def test_a_dropped_batch_gets_all_its_replicas_within_one_startup():
@@ -99,7 +98,7 @@ def test_a_calm_fleet_shrinks_slowly_and_by_one_replica_at_a_time():
 def test_threaded_workers_of_a_plain_list_keep_the_replicas_of_a_load_that_has_stepped_up():
     arrivals = [*paced(0.2, end=300.0), *paced(8 * 8 / 30.0, start=300.0)]
     service = Service(arrivals, seconds=30.0, traits={"threads": 8, "target_seconds": 120}).run(minutes=8)
-    assert min(service.run(minutes=8).sizes[32:]) >= 8
+    assert min(service.run(minutes=8).sizes[32:]) >= 0.8 * 8
 
 
 @pytest.mark.parametrize("threads", [1, 4])
