@@ -248,6 +248,7 @@ FASTAPI, VLLM = ("fastapi",), ("vllm",)
 QUERY = "sum by ($by) (my_metric{$selector})"
 SLOTS = {"spec.concurrency": {"perInstance": 64}}
 OUTPUT = {"spec.concurrency.output": {"kind": "bullmq", "queue": "jobs"}}
+RABBITMQ = {"spec.backlog.broker": "rabbitmq", "spec.backlog.queue": "tasks", "spec.backlog.urlFile": "/etc/queue/url"}
 NO_SCHEDULE = {"spec.scaling.schedules": []}
 EDITS = [
     Edit("apiVersion", "trimtab/v1"),  # the only valid value, as for `kind`
@@ -337,6 +338,9 @@ EDITS = [
         Edit("prefix", "shop:", also={"spec.backlog.celery": "celery"}),
         Edit("url", "redis://queue.example:6379", also={"spec.backlog.list": "celery"}),
         Edit("urlFile", "/etc/queue/url", also={"spec.backlog.list": "celery"}),
+        Edit("broker", "rabbitmq", also=RABBITMQ),
+        Edit("queue", "images", also=RABBITMQ),
+        Edit("caFile", "/etc/queue/ca.crt", also=RABBITMQ),
     ),
     Edit("spec.jobs", {}, also={"spec.routing": {}}),
     *under(
