@@ -107,10 +107,10 @@ def run_commands_on(clock, monkeypatch):
     def explain_now(*args, **options):
         return explain(*args, now=clock.now(), **options)
 
-    monkeypatch.setattr("trimtab_controller.app.build", partial(build, clock=clock))
+    monkeypatch.setattr("trimtab_controller.app.build", partial(build, clock=clock, skew=NO_SKEW))
     monkeypatch.setattr("trimtab_controller.commands.init.command.SYSTEM_CLOCK", clock)
-    monkeypatch.setattr("trimtab_controller.commands.plan.plan", partial(plan, clock=clock))
-    monkeypatch.setattr("trimtab_controller.commands.status.status", partial(status, clock=clock))
+    monkeypatch.setattr("trimtab_controller.commands.plan.plan", partial(plan, clock=clock, skew=NO_SKEW))
+    monkeypatch.setattr("trimtab_controller.commands.status.status", partial(status, clock=clock, skew=NO_SKEW))
     monkeypatch.setattr("trimtab_controller.commands.explain.explain", explain_now)
 
 
