@@ -18,7 +18,14 @@ from trimtab_controller.decide.replicas.size.by_capacity import estimate_demand
 from trimtab_controller.decide.replicas.size.by_slots import backlog_floor
 from trimtab_controller.decide.replicas.size.crashes import crash_floor
 from trimtab_controller.decide.replicas.size.demand import DemandEstimate
-from trimtab_controller.decide.replicas.size.floor import Floor, Floors, Tick, highest_floor, with_lost_replicas
+from trimtab_controller.decide.replicas.size.floor import (
+    Floor,
+    Floors,
+    Tick,
+    highest_floor,
+    lowest_limit,
+    with_lost_replicas,
+)
 from trimtab_controller.decide.replicas.size.overload import overload_floor, trial_floor
 from trimtab_controller.decide.replicas.size.schedule import schedule_floor
 from trimtab_controller.decide.replicas.size.silence import silence_floor
@@ -62,11 +69,11 @@ class ByCapacity:
         stand_in = highest_floor((overload_floor(view), silence_floor(tick, state.silence), surge_floor(state.surge)))
         is_urgent = has_recent_surge(state.surge)
         has_stand_in = stand_in is not None or is_urgent
-        floors = _compute_floors(tick, state, demand, pressure, stand_in=stand_in, unused=unused)
+        ceiling = slowdown_ceiling(tick, state.slowdown)
+        floors = _compute_floors(tick, state, demand, pressure, stand_in=stand_in, unused=unused, ceiling=ceiling)
         # With data missing, the trial's floor may be too low, so a fleet that also looks saturated gets its steps.
         looks_saturated = pressure.now is not None and bool(pressure.now.more)
         trial_replaces_steps = floors.trial is not None and (demand.is_complete or not looks_saturated)
-        ceiling = slowdown_ceiling(tick, state.slowdown)
         is_at_ceiling = follows_demand and ceiling is not None and len(view.fleet) >= ceiling.replicas
         did_not_help = None if unused else why_replicas_did_not_help(load, state)
         unhelpful = why_violation_adds_no_replicas(view, load, rules, state, pressure=pressure.now, unused=unused)
@@ -97,17 +104,24 @@ def _compute_floors(
     *,
     stand_in: Floor | None,
     unused: Reason | None,
+    ceiling: Floor | None,
 ) -> Floors:
-    """List the floors by role. The first among equals gives the reason."""
+    """List the floors by role. The first among equals gives the reason.
+
+    Args:
+        ceiling: the bound on a slowdown. The demand is already within it.
+    """
     view, rules = tick.view, tick.rules
+
+    def bound_guess(*guesses: Floor | None) -> Floor | None:
+        """Return the highest of the floors that guess the load, as far as more replicas may help."""
+        floor = highest_floor(guesses)
+        return floor and lowest_limit((floor, ceiling))
+
     scheduled = schedule_floor(rules, view.now, view.policy.spec.interval, tick.warm_up_seconds)
     for_demand = demand.due_jobs_floor if rules.demand is None else demand.floor
-    for_overload = (
-        stand_in,
-        workers_floor(tick, state.workers),
-        backlog_floor(tick),
-        crash_floor(tick, state.crashes),
-    )
+    guessed = bound_guess(stand_in, workers_floor(tick, state.workers), backlog_floor(tick))
+    for_overload = (guessed, crash_floor(tick, state.crashes))
     for_scale_in = (
         scale_in_floor(tick, state.hit_rate),
         open_work_floor(view, state.slots, demand.staying_replicas(rules, scheduled, for_demand)),
@@ -116,7 +130,7 @@ def _compute_floors(
     return Floors(
         scheduled=scheduled,
         overload=limit_to_running(view, highest_floor(for_overload), unused),
-        trial=limit_to_running(view, trial_floor(view, rules, state, pressure.sustained), unused),
+        trial=limit_to_running(view, bound_guess(trial_floor(view, rules, state, pressure.sustained)), unused),
         demand=with_lost_replicas(tick.load, for_demand),
         scale_in=highest_floor(for_scale_in),
     )
