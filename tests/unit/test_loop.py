@@ -8,12 +8,13 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller import loop as loop_module
 from trimtab_controller.loop import Loop
+from trimtab_controller.model.capacity_state import ArrivalsState, CapacityState
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Change, Hold, Plan, Publish
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, ReplicasState
+from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.sample import Absent, Fresh, Invalid
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot, Snapshot
 from trimtab_controller.model.state import PolicyState

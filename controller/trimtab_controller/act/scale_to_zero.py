@@ -20,7 +20,7 @@ from trimtab_controller.hpa_documents.write_checks import ownership_objection, p
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import ScaleWrite
-from trimtab_controller.model.replicas_state import SleepRecord
+from trimtab_controller.model.sleep_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
 
 BUILT_IN = ("/apis/apps/", "/api/")

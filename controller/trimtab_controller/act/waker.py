@@ -18,7 +18,7 @@ from trimtab_controller.act.scale_to_zero import SleepWriter, is_wake_paused
 from trimtab_controller.hpa_documents import own_metric, sleep_marks
 from trimtab_controller.hpa_documents.parse import policy_of, reference_of
 from trimtab_controller.model.fence import Fence
-from trimtab_controller.model.replicas_state import SleepRecord
+from trimtab_controller.model.sleep_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.model.state import PolicyState
 

@@ -24,7 +24,8 @@ from pydantic_core import from_json
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.view import build_view
-from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, LoadState, ReplicasState
+from trimtab_controller.model.capacity_state import ArrivalsState, CapacityState, LoadState
+from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import STATE_VERSION, PolicyState, read_only
 

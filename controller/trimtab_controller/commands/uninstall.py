@@ -33,7 +33,7 @@ from trimtab_controller.hpa_documents import give_back, own_metric, sleep_marks
 from trimtab_controller.hpa_documents.parse import INSTALLATION, parse_autoscaler_list
 from trimtab_controller.model.fence import ANY_EPOCH, Fence
 from trimtab_controller.model.outcome import Result
-from trimtab_controller.model.replicas_state import SleepRecord
+from trimtab_controller.model.sleep_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
 
 TIMEOUT_SECONDS = 120.0

@@ -10,9 +10,9 @@ from math import fsum
 from trimtab_common.policy.base import Slo
 from trimtab_common.policy.schema import Spec
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE, Member
+from trimtab_controller.model.admission_state import AdmissionState, AdmissionTotals
 from trimtab_controller.model.plan import AdmissionLevel, ServiceLevel
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import AdmissionState, AdmissionTotals
 from trimtab_controller.model.snapshot import AdmissionCounters, Known, ServiceSnapshot, Unknown
 from trimtab_controller.model.state import PolicyState
 

@@ -7,7 +7,7 @@ from zlib import crc32
 from trimtab_common.policy.schema import Spec
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import Member
-from trimtab_controller.model.replicas_state import ArrivalsState
+from trimtab_controller.model.capacity_state import ArrivalsState
 from trimtab_controller.model.sample import fresh_value
 
 QUEUE_SMOOTHING_SECONDS = 60.0

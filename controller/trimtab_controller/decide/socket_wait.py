@@ -14,7 +14,7 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.policy.scrape_defaults import SCRAPES_PER_WINDOW
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.instances import Member
-from trimtab_controller.model.replicas_state import ScrapeState
+from trimtab_controller.model.capacity_state import ScrapeState
 from trimtab_controller.model.snapshot import Instance
 
 MANUAL = f"{DOCS}/signals.md#metrics-under-load"

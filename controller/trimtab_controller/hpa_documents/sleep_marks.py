@@ -8,7 +8,7 @@ have been replaced, and the controller's own state decides.
 import json
 
 from trimtab_controller.hpa_documents.parse import ASLEEP, INSTALLATION, policy_of
-from trimtab_controller.model.replicas_state import SleepRecord
+from trimtab_controller.model.sleep_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
 
 SLEEP_RECORD = "trimtab/sleep-record"

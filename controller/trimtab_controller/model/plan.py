@@ -11,7 +11,7 @@ from trimtab_common.signals import LATENCY
 from trimtab_controller.model.gpu_pool import GpuAllocation
 from trimtab_controller.model.objective import Objective
 from trimtab_controller.model.reason import Code, Reason, to_json_types
-from trimtab_controller.model.replicas_state import SleepRecord
+from trimtab_controller.model.sleep_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaSpec
 
 _NO_REASON = Code.NotReady()

@@ -6,11 +6,12 @@ from math import isnan
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.measure.arrival_rate import HISTORY_SECONDS
-from trimtab_controller.decide.replicas.measure.replica_capacity import back_off
 from trimtab_controller.decide.replicas.measure.trial import BACKOFF_FACTOR, MIN_LOAD_SHARE
+from trimtab_controller.decide.replicas.methods.capacity.arrival_rate import HISTORY_SECONDS
+from trimtab_controller.decide.replicas.methods.capacity.replica_capacity import back_off
+from trimtab_controller.model.capacity_state import ArrivalsState, CapacityState
 from trimtab_controller.model.metric_history import GATEWAY_COLUMNS, MINUTE, Column, MetricHistory
-from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, ReplicasState
+from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState

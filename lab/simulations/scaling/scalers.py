@@ -27,8 +27,9 @@ from trimtab_common.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_common.scaler_kinds import HPA, SCALED_OBJECT
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, PodMetric, Read, Utilization
+from trimtab_controller.model.capacity_state import ArrivalsState
 from trimtab_controller.model.plan import Plan
-from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
+from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.snapshot import (
     AdmissionCounters,
     HpaSpec,

@@ -23,8 +23,8 @@ from trimtab_common.policy.base import Slo
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.settings import Settings
 from trimtab_common.signals import TOTAL_SIGNALS, Signal
-from trimtab_controller.decide.replicas.measure.latency_slope import read_slope, record_totals
 from trimtab_controller.decide.replicas.measure.load import measure_load
+from trimtab_controller.decide.replicas.methods.capacity.latency_slope import read_slope, record_totals
 from trimtab_controller.decide.socket_wait import is_silent, warn_scrape_timeouts
 from trimtab_controller.decide.view import build_view
 from trimtab_controller.model.state import PolicyState

@@ -5,7 +5,8 @@ from dataclasses import replace
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.view import build_view
-from trimtab_controller.model.replicas_state import CapacityState, ReplicasState
+from trimtab_controller.model.capacity_state import CapacityState
+from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import (
     HpaSpec,

@@ -10,8 +10,9 @@ from trimtab_controller.decide.admission import AdmissionView, AdmissionWindow
 from trimtab_controller.decide.replicas.measure.load import measure_load, without_bottleneck_backlog
 from trimtab_controller.decide.replicas.measure.observation import Observation
 from trimtab_controller.decide.replicas.size.floor import Tick
+from trimtab_controller.model.admission_state import AdmissionState, AdmissionTotals
 from trimtab_controller.model.plan import AdmissionLevel
-from trimtab_controller.model.replicas_state import AdmissionState, AdmissionTotals, CapacityModel
+from trimtab_controller.model.replicas_state import CapacityModel
 from trimtab_controller.model.snapshot import AdmissionCounters
 
 HEALTHY = Observation(

@@ -7,8 +7,9 @@ from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.journal.file import Journal
+from trimtab_controller.model.capacity_state import CapacityState
 from trimtab_controller.model.outcome import Outcome, Result
-from trimtab_controller.model.replicas_state import CapacityState, ReplicasState
+from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.sample import Absent, Fresh, Stale
 from trimtab_controller.model.snapshot import (
     HpaSpec,

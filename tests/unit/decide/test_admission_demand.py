@@ -19,9 +19,10 @@ from support.decide.decide_world import (
 from trimtab_controller.decide.admission import counter_increase
 from trimtab_controller.decide.concurrency.controller import may_be_set_each_second
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps
+from trimtab_controller.decide.replicas.methods.capacity.arrival_rate import arrival_rps
+from trimtab_controller.model.capacity_state import CapacityState
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import CapacityState, ReplicasState
+from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.snapshot import AdmissionCounters, Callers, Known, Unknown
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.observe.admission import FIELDS, parse_admission_counters

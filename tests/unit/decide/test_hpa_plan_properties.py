@@ -13,7 +13,9 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
-from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, CpuTargetState, PodStartup
+from trimtab_controller.model.capacity_state import ArrivalsState, CapacityState
+from trimtab_controller.model.hpa_state import CpuTargetState
+from trimtab_controller.model.replicas_state import PodStartup
 from trimtab_controller.model.snapshot import Known, ResourceTarget
 from trimtab_controller.model.state import PolicyState
 

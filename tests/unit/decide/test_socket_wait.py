@@ -21,10 +21,10 @@ from support.decide.tables import table, with_load
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.signals import SCRAPE_SIGNALS, Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.measure.fleet_load import update_averages
 from trimtab_controller.decide.replicas.measure.saturation import only_slow_instance
+from trimtab_controller.decide.replicas.methods.capacity.fleet_load import update_averages
+from trimtab_controller.model.capacity_state import ArrivalsState
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Absent
 from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.model.snapshot import Known, QueueView

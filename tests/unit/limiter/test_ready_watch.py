@@ -8,7 +8,8 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.limiter.decision import LimitView
 from trimtab_controller.limiter.ready_watch import ReadyWatch, enforces_limit
-from trimtab_controller.model.replicas_state import IdleState, ReplicasState
+from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.sleep_state import IdleState
 from trimtab_controller.model.snapshot import Callers, Known, ServiceSnapshot, Snapshot, Unknown
 from trimtab_controller.model.state import PolicyState
 

@@ -10,7 +10,7 @@ from trimtab_common.settings import Settings
 from trimtab_common.signals import Signal
 from trimtab_common.traffic_report import Activity
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps
+from trimtab_controller.decide.replicas.methods.capacity.arrival_rate import arrival_rps
 from trimtab_controller.model.codec import decode_snapshot, encode_snapshot
 from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import (

@@ -8,7 +8,7 @@ Each tick runs four steps. Each has a folder, which imports only from those befo
 4. `plan` the write: the bounds and targets, as far as the guards allow.
 
 Start reading at `controller.decide_scaling`. It chooses one of the sizing `methods`, completes the policy
-(`effective_spec`, `default_targets`), and runs the steps. A method lists its floors, and `plan.holds` lists the holds.
+(`effective_spec`, `default_targets`), and runs the steps. What only one method uses is in that method's folder.
 
 A *floor* is a lower bound on the replicas, with its reason. The *demand* is the floor for the arriving load. The
 *capacity* is the load that one replica sustains within the SLO. `rules.min` and `rules.max` are the policy's ranges for

@@ -5,9 +5,9 @@ from dataclasses import replace
 from trimtab_controller.decide.replicas.hold.stabilization import hold_demand
 from trimtab_controller.decide.replicas.learning import update_state
 from trimtab_controller.decide.replicas.measure import saturation
-from trimtab_controller.decide.replicas.measure.backlog_workers import with_consumers_as_ready
 from trimtab_controller.decide.replicas.measure.gateway_traffic import track_traffic
 from trimtab_controller.decide.replicas.measure.warmup import learn_warm_up
+from trimtab_controller.decide.replicas.methods.backlog.workers import with_consumers_as_ready
 from trimtab_controller.decide.replicas.methods.choice import choose_method, is_sized_by_backlog
 from trimtab_controller.decide.replicas.plan.autoscaler import plan_scaling
 from trimtab_controller.decide.replicas.plan.scale_to_zero import plan_sleep_and_wake

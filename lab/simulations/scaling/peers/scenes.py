@@ -11,7 +11,7 @@ from lab.simulations.scaling.profiles import WORK_UNITS, gpu_web_server
 from lab.simulations.scaling.random.command import draw_scene
 from lab.simulations.scaling.scene import HOUR, Load, Mix, Scene, tick_times
 from lab.simulations.scaling.service import SYNC_SECONDS
-from trimtab_controller.decide.replicas.size.queueing import late_share
+from trimtab_controller.decide.replicas.methods.slots.queueing import late_share
 
 KINDS = ("gpu-fastapi", "jobs", "cpu", "embeddings", "batching-triton")
 MAX_REPLICAS = 30

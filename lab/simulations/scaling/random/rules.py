@@ -21,30 +21,30 @@ from lab.simulations.scaling.peers.scenes import FAMILIES, draw
 from lab.simulations.scaling.random.command import KINDS, draw_scene
 
 ABLATIONS: dict[str, tuple[str, object]] = {
-    "trend": ("size.forecast.TREND_MINUTES", 10**6),
-    "reserve": ("size.reserve.CAPACITY_MARGIN", 1e9),
-    "scale-down-margin": ("size.by_capacity.SCALE_DOWN_MARGIN", 1.0),
-    "token-work": ("measure.fleet_load.TOKEN_WEIGHTS", {}),
-    "quantile-averaging": ("measure.fleet_load.QUANTILE_AVERAGING_FACTOR", 1e-9),
+    "trend": ("methods.capacity.forecast.TREND_MINUTES", 10**6),
+    "reserve": ("methods.capacity.reserve.CAPACITY_MARGIN", 1e9),
+    "scale-down-margin": ("methods.capacity.sizing.SCALE_DOWN_MARGIN", 1.0),
+    "token-work": ("methods.capacity.fleet_load.TOKEN_WEIGHTS", {}),
+    "quantile-averaging": ("methods.capacity.fleet_load.QUANTILE_AVERAGING_FACTOR", 1e-9),
     "standing-queue": ("measure.load.STANDING_SECONDS", inf),
-    "probing": ("measure.replica_capacity.MAX_PROBE_STEP", 0.0),
-    "queue-warning": ("measure.replica_capacity.BUSY_QUEUED_SHARE", inf),
-    "caution": ("measure.replica_capacity.QUICK_RECOVERY_SECONDS", inf),
-    "ceiling": ("measure.replica_capacity.DOUBLING_RECOVERIES", 1e-9),
-    "new-load": ("size.by_capacity._growth_limit", lambda *_: None),
+    "probing": ("methods.capacity.replica_capacity.MAX_PROBE_STEP", 0.0),
+    "queue-warning": ("methods.capacity.replica_capacity.BUSY_QUEUED_SHARE", inf),
+    "caution": ("methods.capacity.replica_capacity.QUICK_RECOVERY_SECONDS", inf),
+    "ceiling": ("methods.capacity.replica_capacity.DOUBLING_RECOVERIES", 1e-9),
+    "new-load": ("methods.capacity.sizing._growth_limit", lambda *_: None),
     "new-replica-hold": ("hold.stabilization.STABILIZATION_SECONDS", -inf),
-    "ceiling-review": ("measure.replica_capacity._review_ceiling", lambda state, *_: state),
-    "trial-review": ("measure.replica_capacity._review_trial", lambda state, *_: state),
+    "ceiling-review": ("methods.capacity.replica_capacity._review_ceiling", lambda state, *_: state),
+    "trial-review": ("methods.capacity.replica_capacity._review_trial", lambda state, *_: state),
     "severity": ("measure.trial._severity", lambda *_: 1.0),
 }
 """By rule, a constant of `decide/replicas/` and the value that disables the rule."""
 SLOT_ABLATIONS: dict[str, tuple[str, object]] = {
-    "proven-throughput": ("size.by_slots._proven_replicas", lambda *_: 0),
+    "proven-throughput": ("methods.slots.sizing._proven_replicas", lambda *_: 0),
     "contention": ("measure.slot_speed._contended_at", lambda *_: None),
     "slowdown": ("measure.slot_speed.is_slowed_down", lambda *_: False),
-    "sustained-rate": ("size.by_slots._sustained_rps", lambda *_: 0.0),
-    "noise": ("size.by_slots.NOISE_DEVIATIONS", 0.0),
-    "growth": ("size.by_slots.GROWTH_PER_SECOND", 0.0),
+    "sustained-rate": ("methods.slots.sizing._sustained_rps", lambda *_: 0.0),
+    "noise": ("methods.slots.sizing.NOISE_DEVIATIONS", 0.0),
+    "growth": ("methods.slots.sizing.GROWTH_PER_SECOND", 0.0),
     "surge-reserve": ("hold.surges.MIN_STARTUP_SECONDS", inf),
 }
 FAULTS = ("none", "overstated slots", "slow dependency")

@@ -8,7 +8,8 @@ from lab.simulations.scaling.profiles import PROFILES
 from lab.simulations.scaling.scalers import Trimtab
 from lab.simulations.scaling.service import COLD_START_SECONDS, SYNC_SECONDS, Service, simulate_scaling
 from lab.simulations.scaling.traces import Trace
-from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, ReplicasState
+from trimtab_controller.model.capacity_state import ArrivalsState, CapacityState
+from trimtab_controller.model.replicas_state import ReplicasState
 
 pytestmark = pytest.mark.slow
 

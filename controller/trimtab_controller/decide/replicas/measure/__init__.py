@@ -1,8 +1,7 @@
-"""Step 1: measure the load and the replicas.
+"""Step 1: measure the load and the replicas, as far as several sizing methods need that.
 
-- From the servers' metrics: `arrival_rate` and `fleet_load`. `admission_load` and `worker_queue` add what is held back
-  before the servers, and `waiting` decides whether the replicas are full. `replica_capacity` and `trial` learn the
-  capacity from that, and `saturation` detects SLO pressure.
-- From the gateways' counts: `gateway_traffic`, `traffic_history`, `slot_speed` and `open_work`.
+- From the servers' metrics: `load`, to which `admission_load` and `worker_queue` add what is held back before the
+  servers. `saturation` detects SLO pressure, and `trial` tries whether replicas relieve it.
+- From the gateways' counts: `gateway_traffic`, `traffic_history` and `slot_speed`. These go on under any method.
 - From Kubernetes: `warmup` and `rollout`.
 """

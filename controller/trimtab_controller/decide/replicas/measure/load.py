@@ -35,6 +35,9 @@ STANDING_SECONDS = 60.0
 BATCHING_SLO_SHARE = 0.25
 """Requests that wait for less than this share of the latency target may only be waiting for the next batch."""
 
+LASTING_GROWTH_FACTOR = 2
+"""A backlog's growth counts as arrivals up to this multiple of the last tick's. Higher takes a batch for a new rate."""
+
 
 @dataclass(frozen=True, slots=True)
 class Load:

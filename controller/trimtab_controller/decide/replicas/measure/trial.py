@@ -8,7 +8,7 @@ from dataclasses import replace
 from math import sqrt
 
 from trimtab_controller.decide.replicas.measure.observation import Observation
-from trimtab_controller.model.replicas_state import Trial, TrialPhase
+from trimtab_controller.model.capacity_state import Trial, TrialPhase
 
 BACKOFF_FACTOR = 0.9
 """The share of an overloaded replica's throughput that is planned with. Higher saves replicas, but overloads again."""

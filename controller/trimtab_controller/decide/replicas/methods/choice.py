@@ -4,13 +4,13 @@ from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling, why_minimum_is_not_managed
 from trimtab_controller.decide.replicas.measure.gateway_traffic import can_size_fleet, reports_own_rate
-from trimtab_controller.decide.replicas.measure.open_work import count_open_work
-from trimtab_controller.decide.replicas.methods.backlog import ByBacklog
-from trimtab_controller.decide.replicas.methods.capacity import ByCapacity
+from trimtab_controller.decide.replicas.methods.backlog.method import ByBacklog
+from trimtab_controller.decide.replicas.methods.capacity.method import ByCapacity
 from trimtab_controller.decide.replicas.methods.interface import SizingMethod
-from trimtab_controller.decide.replicas.methods.slots import BySlots
+from trimtab_controller.decide.replicas.methods.slots.limits import has_queue
+from trimtab_controller.decide.replicas.methods.slots.method import BySlots
+from trimtab_controller.decide.replicas.methods.slots.open_work import count_open_work
 from trimtab_controller.decide.replicas.size.crashes import has_recent_crashes
-from trimtab_controller.decide.replicas.size.slot_limits import has_queue
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.snapshot import known

@@ -10,7 +10,8 @@ from trimtab_common.signals import Signal
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ReplicasState, SleepState
+from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.sleep_state import SleepState
 from trimtab_controller.model.snapshot import known
 
 

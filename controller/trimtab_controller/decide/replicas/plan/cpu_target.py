@@ -11,9 +11,9 @@ from trimtab_common.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget
 from trimtab_controller.decide.proposal import TargetMove
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.hpa_model.behavior import parse_tolerance
+from trimtab_controller.model.hpa_state import CpuTargetState
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import CpuTargetState
 from trimtab_controller.model.snapshot import HpaView
 
 FIELD = "cpu target"

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from trimtab_common.policy.scaling_section import Bound, Scaling
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.hpa_documents.write_checks import NOT_PAUSED, Pause
+from trimtab_controller.model.hpa_state import HpaRecord
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import HpaRecord
 
 MIN = "minReplicas"
 MAX = "maxReplicas"

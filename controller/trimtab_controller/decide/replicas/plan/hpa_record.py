@@ -7,7 +7,7 @@ from trimtab_controller.decide.replicas.plan.guards import MAX, MIN
 from trimtab_controller.decide.replicas.plan.stated_behavior import track_fleet_sizes
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.hpa_documents.ownership import taken_by
-from trimtab_controller.model.replicas_state import HpaRecord
+from trimtab_controller.model.hpa_state import HpaRecord
 from trimtab_controller.model.snapshot import HpaView, Known
 
 

@@ -13,7 +13,8 @@ from trimtab_controller.hpa_documents import own_metric
 from trimtab_controller.hpa_documents.patch import running_replicas
 from trimtab_controller.hpa_documents.write_checks import parse_pause
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ReplicasState, SleepBackoff, SleepState
+from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.sleep_state import SleepBackoff, SleepState
 from trimtab_controller.model.snapshot import HpaView
 
 STANDBY_LAG_INTERVALS = 0.9

@@ -19,9 +19,9 @@ from trimtab_controller.decide.replicas.plan.surplus import needed_replicas
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.hpa_documents import replica_conflict
 from trimtab_controller.hpa_documents.triggers import CORES_PLACEHOLDER
+from trimtab_controller.model.hpa_state import ResizeRecord
 from trimtab_controller.model.plan import Actuator, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import ResizeRecord
 from trimtab_controller.model.snapshot import HpaView, ScaleView
 
 RETRY_UNDONE_SECONDS = 3600.0

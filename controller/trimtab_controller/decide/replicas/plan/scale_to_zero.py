@@ -27,14 +27,8 @@ from trimtab_controller.hpa_documents.parse import ASLEEP
 from trimtab_controller.hpa_documents.write_checks import parse_pause
 from trimtab_controller.model.plan import Actuator, Change, HpaWrite, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import (
-    CrashState,
-    IdleState,
-    RecentDemandState,
-    ReplicasState,
-    SleepRecord,
-    SleepState,
-)
+from trimtab_controller.model.replicas_state import CrashState, RecentDemandState, ReplicasState
+from trimtab_controller.model.sleep_state import IdleState, SleepRecord, SleepState
 from trimtab_controller.model.snapshot import HpaView, Known, Unknown, known
 
 REPLICAS = "replicas"

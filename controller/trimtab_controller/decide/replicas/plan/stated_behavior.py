@@ -4,7 +4,7 @@ from itertools import pairwise
 
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.hpa_model.behavior import Event, History, normalize_recommendation, parse_behavior
-from trimtab_controller.model.replicas_state import FleetSize
+from trimtab_controller.model.hpa_state import FleetSize
 from trimtab_controller.model.snapshot import HpaView
 
 LONGEST_WINDOW_SECONDS = 3600.0

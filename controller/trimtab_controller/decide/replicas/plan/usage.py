@@ -7,7 +7,7 @@ from trimtab_controller.decide.replicas.plan import backlog_usage
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import RequestCount, SleepState
+from trimtab_controller.model.sleep_state import RequestCount, SleepState
 from trimtab_controller.model.snapshot import Known, known
 
 UNKNOWN_CALLERS = "whether requests are waiting for a server"

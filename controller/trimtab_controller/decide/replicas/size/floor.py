@@ -10,6 +10,12 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import CapacityModel
 
+UNPROVEN_GROWTH = 2
+"""How far a fleet may multiply while no request succeeds. Higher serves long jobs sooner, and wastes more on a hang."""
+
+MIN_UNPROVEN_REPLICAS = 4
+"""The same for a fleet of one replica or none."""
+
 
 @dataclass(frozen=True, slots=True)
 class Floor:

@@ -11,9 +11,8 @@ from support.decide.rule_world import fleet, server, web_policy
 from support.decide.tables import assert_fields, gateways, replicas_of, service, table, tick_of, with_load
 
 from trimtab_common.signals import Signal
-from trimtab_controller.decide.replicas.hold import hit_rate
-from trimtab_controller.decide.replicas.measure import arrival_rate, fleet_load
-from trimtab_controller.model.replicas_state import ArrivalsState, HitRateState, LoadState
+from trimtab_controller.decide.replicas.methods.capacity import arrival_rate, fleet_load, hit_rate
+from trimtab_controller.model.capacity_state import ArrivalsState, HitRateState, LoadState
 
 LOAD = LoadState(
     at=970,

@@ -14,20 +14,13 @@ from trimtab_common.signals import Signal
 from trimtab_controller.decide.admission import AdmissionWindow
 from trimtab_controller.decide.replicas.measure import admission_load, saturation
 from trimtab_controller.decide.replicas.measure.load import measure_load
+from trimtab_controller.decide.replicas.methods.capacity.overload import overload_floor, queue_floor, trial_floor
 from trimtab_controller.decide.replicas.size import crashes
-from trimtab_controller.decide.replicas.size.overload import overload_floor, queue_floor, trial_floor
+from trimtab_controller.model.capacity_state import ArrivalsState, CapacityState, LoadState, Trial
+from trimtab_controller.model.capacity_state import TrialPhase as Phase
 from trimtab_controller.model.plan import Overload
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import (
-    ArrivalsState,
-    CapacityState,
-    CrashEpisode,
-    CrashState,
-    LoadState,
-    ReplicasState,
-    Trial,
-)
-from trimtab_controller.model.replicas_state import TrialPhase as Phase
+from trimtab_controller.model.replicas_state import CrashEpisode, CrashState, ReplicasState
 
 PRESSURE = Code.UnderTraffic()
 OVERLOADED = gateways(refused=12_000)

@@ -9,7 +9,7 @@ import pytest
 from support.decide.tables import assert_fields, observation, table
 
 from trimtab_controller.decide.replicas.measure.trial import continue_trial, is_nearly_idle, repeat_trial, start_trial
-from trimtab_controller.model.replicas_state import Trial, TrialPhase
+from trimtab_controller.model.capacity_state import Trial, TrialPhase
 
 ADDING, IMPROVING, GROWING, FAILED = TrialPhase.ADDING, TrialPhase.IMPROVING, TrialPhase.GROWING, TrialPhase.FAILED
 TRIAL = Trial(10, 10, replicas=4, overload=100, baseline=100, lowest_baseline=60, target=100, response_seconds=8)

@@ -19,8 +19,8 @@ from support.decide.tables import gateways, service, table
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps
 from trimtab_controller.decide.replicas.measure.worker_queue import find_bottleneck
+from trimtab_controller.decide.replicas.methods.capacity.arrival_rate import arrival_rps
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import Known
 from trimtab_controller.model.traffic import Traffic, TrafficTotals

@@ -13,23 +13,19 @@ from support.decide.tables import assert_fields, code_of, service, table, with_l
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas import learning
 from trimtab_controller.decide.replicas.measure.warmup import PendingReplicas, pending_replicas
+from trimtab_controller.decide.replicas.methods.capacity.unused_replicas import limit_to_running
 from trimtab_controller.decide.replicas.plan import bounds, guards, hpa_plan, protection
 from trimtab_controller.decide.replicas.plan.concurrency_target import propose_requests_target
 from trimtab_controller.decide.replicas.plan.cpu_target import propose_cpu_target, record_cpu_evidence
 from trimtab_controller.decide.replicas.plan.guards import MAX, MIN, GuardContext
 from trimtab_controller.decide.replicas.size import schedule
 from trimtab_controller.decide.replicas.size.floor import Floor
-from trimtab_controller.decide.replicas.size.unused_replicas import limit_to_running
 from trimtab_controller.hpa_documents.triggers import REQUESTS
+from trimtab_controller.model.capacity_state import ArrivalsState, Reserve
+from trimtab_controller.model.hpa_state import CpuTargetState
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import (
-    ArrivalsState,
-    CpuTargetState,
-    RecentDemandState,
-    ReplicasState,
-    Reserve,
-)
+from trimtab_controller.model.replicas_state import RecentDemandState, ReplicasState
 from trimtab_controller.model.snapshot import ResourceTarget
 
 SCALING = {"minReplicas": {"from": 2, "to": 12}, "maxReplicas": {"from": 10, "to": 20}, "steps": {"replicas": 3}}

@@ -8,8 +8,9 @@ from support.decide.decide_world import hpa, instance, measured_capacity, policy
 from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.capacity_state import Reserve
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import RecentDemandState, Reserve
+from trimtab_controller.model.replicas_state import RecentDemandState
 from trimtab_controller.model.snapshot import ManagedFieldsEntry, ResourceTarget
 from trimtab_controller.model.state import PolicyState
 

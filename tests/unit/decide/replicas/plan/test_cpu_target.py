@@ -10,7 +10,7 @@ from support.decide.decide_world import change, hold, hpa, instance, policy, rem
 from trimtab_common.policy.scaling import CpuTarget
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.plan.cpu_target import propose_cpu_target, record_cpu_evidence
-from trimtab_controller.model.replicas_state import CpuTargetState
+from trimtab_controller.model.hpa_state import CpuTargetState
 from trimtab_controller.model.sample import Stale
 from trimtab_controller.model.snapshot import ResourceTarget
 

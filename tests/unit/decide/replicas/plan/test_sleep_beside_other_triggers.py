@@ -13,7 +13,8 @@ from trimtab_controller.clients.state_codec import decode_state, encode_state
 from trimtab_controller.decide.replicas.plan.scale_to_zero import plan_sleep_and_wake
 from trimtab_controller.model.plan import Plan, ReplicaNeed
 from trimtab_controller.model.reason import AS_WANTED, WAITING, Code
-from trimtab_controller.model.replicas_state import IdleState, ReplicasState, SleepBackoff
+from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.sleep_state import IdleState, SleepBackoff
 from trimtab_controller.model.snapshot import Known, ScaleView
 
 CRON = {"type": "cron", "name": "office-hours", "metadata": {"start": "0 8 * * *", "end": "0 18 * * *"}}

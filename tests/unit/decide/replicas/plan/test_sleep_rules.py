@@ -11,7 +11,8 @@ from trimtab_common.signals import Signal
 from trimtab_controller.decide.replicas.plan.scale_to_zero import plan_sleep_and_wake, wake_seconds
 from trimtab_controller.model.plan import Actuator, AdmissionLevel, Change, Hold, Plan, Publish
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import IdleState, PodStartup, ReplicasState, SleepRecord
+from trimtab_controller.model.replicas_state import PodStartup, ReplicasState
+from trimtab_controller.model.sleep_state import IdleState, SleepRecord
 from trimtab_controller.model.snapshot import Callers, Known, ScaleView
 
 SCALING = {"minReplicas": 0, "maxReplicas": 4, "idleAfter": "10m", "warmUp": None}

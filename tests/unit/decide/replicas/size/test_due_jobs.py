@@ -9,7 +9,7 @@ from support.decide.decide_world import change, hold, hpa, instance, policy, sca
 from support.decide.tables import with_load
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.measure.arrival_rate import arrival_rps, count_arrivals
+from trimtab_controller.decide.replicas.methods.capacity.arrival_rate import arrival_rps, count_arrivals
 from trimtab_controller.decide.replicas.size.due_jobs import due_jobs_floor
 from trimtab_controller.model.snapshot import Callers, DueWork, Known, QueueView
 from trimtab_controller.model.state import PolicyState

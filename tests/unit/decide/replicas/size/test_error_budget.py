@@ -7,8 +7,8 @@ from support.decide.decide_world import hpa, instance, measured_capacity, policy
 
 from trimtab_common.signals import Signal
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.size.reserve import MAX_HEADROOM, update_reserve
-from trimtab_controller.model.replicas_state import ArrivalsState, Reserve
+from trimtab_controller.decide.replicas.methods.capacity.reserve import MAX_HEADROOM, update_reserve
+from trimtab_controller.model.capacity_state import ArrivalsState, Reserve
 
 QUIET, PEAK = 10.0, 30.0
 

@@ -1,0 +1,1 @@
+"""Size the workers of a queue from what its broker shows. Start reading at `method.py`."""

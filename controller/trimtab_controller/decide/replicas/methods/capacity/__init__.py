@@ -1,0 +1,1 @@
+"""Size a fleet by the capacity that its servers' metrics show. Start reading at `method.py`."""
