@@ -214,7 +214,7 @@ def redis() -> Entries:
     yield from ((f"ranking admission.{name}", "field") for name in ranking["admission"])
     yield from ((f"ranking {name}", "field") for name in ranking)
     yield from ((f"ranking endpoints[].{name}", "field") for name in ranking["endpoints"][0])
-    scripts = Path(contract.__file__ or "").parent.glob("lua/*.lua")
+    scripts = Path(import_module("trimtab").__file__ or "").parent.glob("lua/*.lua")
     yield from ((f"trimtab/lua/{script.name}", "script") for script in scripts)
     yield from literals(r"trimtab:[a-z]+[a-z:]*", "trimtab_controller", "key")
 
