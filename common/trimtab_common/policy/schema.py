@@ -25,6 +25,7 @@ from trimtab_common.policy.quantity import Duration, Interval, Ratio, TokenCount
 from trimtab_common.policy.roles import FOREIGN_SIGNALS, Role
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.policy.signals import Signals
+from trimtab_common.scaler_kinds import HPA
 from trimtab_common.signals import LATENCY, SIGNALS_BY_OBJECTIVE, TOTAL_SIGNALS, Signal
 
 DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
@@ -407,6 +408,13 @@ class Spec(Section):
     def sleeps(self) -> bool:
         """Whether the service may scale to zero when idle."""
         return self.scaling is not None and self.scaling.idleAfter is not None
+
+    @property
+    def wakes_on_request(self) -> bool:
+        """Whether clients may have to wake the service. Without a floor, its HPA may have `minReplicas: 0`."""
+        scaling = self.scaling
+        has_no_floor = scaling is not None and scaling.scaler == HPA and "minReplicas" not in scaling.model_fields_set
+        return self.sleeps or (has_no_floor and self.routing is not None)
 
     @property
     def valid_for(self) -> float:

@@ -74,6 +74,8 @@ class SleepWriter:
             return self._acknowledge_start(write, live, workload, deadline)
         if before > 0:
             self._stop(live, record, workload, deadline)
+        elif is_wake and live is not None and live.has_scaled_to_zero:  # an HPA that cannot end its own zero
+            self._start(live, workload, write.after, deadline)
         elif not self._is_our_zero(record, workload, deadline):
             self._disown(live, record, deadline)
             why = "somebody else has set its workload to 0 since, and it stays there"

@@ -16,6 +16,8 @@ def restricted_to(view: HpaView, named: Collection[str], *, inherits_minimum: bo
     """
     if view.created:
         return with_moved(view, FIELDS)
+    if view.has_native_zero and "minReplicas" not in named:  # work needs a replica, whatever the policy names
+        return restricted_to(view, {*named, "minReplicas"}, inherits_minimum=True)
     moved = [bound for bound in BOUNDS if bound in named]
     if not view.has_scaling_modifiers and any(target.name in named for target in view.spec.targets):
         moved.append("metrics")

@@ -86,7 +86,8 @@ def _apply_at_zero(decision: Decision, granted: int, smallest: int, reason: Reas
     maximum = max(granted, smallest)
     is_blocked = need is not None and need.obstacle is not None and need.obstacle.code is not Code.AtZero
     is_blocked = is_blocked or (plan.gpu_pool is not None and plan.gpu_pool.gpus is None)
-    is_switched_off = hpa is not None and hpa.scaler == HPA and decision.state.replicas.asleep is None
+    is_asleep = decision.state.replicas.asleep is not None or (hpa is not None and hpa.has_scaled_to_zero)
+    is_switched_off = hpa is not None and hpa.scaler == HPA and not is_asleep
     may_write = hpa is not None and hpa.adopted and not (is_blocked or is_switched_off or decision.pause.lowering)
     # A wake and new bounds cannot be written in one tick, and bounds that are too high have to go first.
     if not granted or (may_write and hpa is not None and hpa.spec.max_replicas > maximum):
@@ -98,7 +99,8 @@ def _apply_at_zero(decision: Decision, granted: int, smallest: int, reason: Reas
         return plan
     if not may_write:
         maximum = hpa.spec.max_replicas
-    return _with_bounds(replace(decision, plan=plan), Bound(0, maximum), maximum, reason)
+    highest_minimum = min(granted, maximum) if decision.is_woken_by_minimum else maximum
+    return _with_bounds(replace(decision, plan=plan), Bound(0, highest_minimum), maximum, reason)
 
 
 def _without_wake(plan: Plan) -> Plan:

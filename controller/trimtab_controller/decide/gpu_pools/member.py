@@ -35,6 +35,14 @@ class Decision:
         return scale is not None and scale.spec_replicas == 0
 
     @property
+    def is_woken_by_minimum(self) -> bool:
+        """Return whether the planned minReplicas makes an HPA end its own zero."""
+        if self.hpa is None or not self.hpa.has_scaled_to_zero:
+            return False
+        planned = self.hpa.spec if self.plan.hpa is None else self.plan.hpa.after
+        return planned.min_replicas > 0
+
+    @property
     def pause(self) -> Pause:
         """Return the directions in which a user has paused the autoscaler."""
         return NOT_PAUSED if self.hpa is None else parse_pause(self.hpa.paused, self.plan.at)
@@ -153,7 +161,7 @@ def _claim_at_zero(decision: Decision, need: ReplicaNeed, counted: Claim) -> Cla
     """Return the claim of a workload without replicas, which asks for some only when its own plan would wake it."""
     plan, scaling = decision.plan, decision.policy.spec.scaling
     is_woken_by_keda = scaling is not None and scaling.scaler != HPA and not decision.pause.raising
-    wakes = is_woken_by_keda or (plan.scale is not None and plan.scale.after > 0)
+    wakes = is_woken_by_keda or decision.is_woken_by_minimum or (plan.scale is not None and plan.scale.after > 0)
     wanted = min(max(plan.desired_replicas, need.minimum), need.ceiling) if wakes and plan.desired_replicas else 0
     return replace(counted, load=wanted, wanted=wanted, ceiling=wanted, scheduled=wanted, smallest=need.minimum)
 

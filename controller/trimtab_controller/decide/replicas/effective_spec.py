@@ -99,11 +99,20 @@ def _with_bounds_and_demand(rules: Scaling, hpa: HpaView | None, spec: Spec) -> 
             ceiling = rules.max.ceiling if "maxReplicas" in named else overrides["maxReplicas"].to
             overrides["minReplicas"] = ReplicaRange.model_construct(from_=floor, to=max(floor, ceiling))
     overrides = {field: rule for field, rule in overrides.items() if field not in named}
-    if hpa is not None and hpa.idle_min_replicas is not None and "minReplicas" not in overrides:
+    if hpa is not None and hpa.has_native_zero:
+        if "minReplicas" in overrides:  # a floor that the policy states binds, as with any other HPA
+            overrides["minReplicas"] = _range_above_native_zero(overrides["minReplicas"], hpa, spec)
+    elif hpa is not None and hpa.idle_min_replicas is not None and "minReplicas" not in overrides:
         scales_to_zero = hpa.idle_min_replicas == 0
         lowest = 0 if scales_to_zero else max(hpa.idle_min_replicas, rules.min.floor)
         overrides["minReplicas"] = ReplicaRange.model_construct(from_=lowest, to=max(lowest, rules.min.ceiling))
     return rules.model_copy(update=overrides)
+
+
+def _range_above_native_zero(inherited: ReplicaRange, hpa: HpaView, spec: Spec) -> ReplicaRange:
+    """Return a range for minReplicas that has room for one replica. With `idleAfter`, only Trimtab scales to zero."""
+    floor = max(owners_minimum(hpa), 1 if spec.sleeps else 0)
+    return ReplicaRange.model_construct(from_=floor, to=max(floor, inherited.to, 1))
 
 
 def why_minimum_is_not_managed(view: ServiceView) -> Reason | None:

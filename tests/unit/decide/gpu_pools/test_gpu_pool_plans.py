@@ -344,3 +344,10 @@ def test_a_member_lowers_its_own_replicas_only_if_the_pool_could_grant_them_agai
 
     (plan,) = plans(10, shrinking)
     assert bool(plan.resize) == shrinks
+
+
+@pytest.mark.parametrize(("replicas", "written"), [(4, (0, 1)), (3, (1, 1))], ids=["no GPU is free", "one is free"])
+def test_an_hpas_own_zero_ends_only_within_the_grant(replicas, written):
+    live = hpa(0, 9, idle_min_replicas=0, conditions=(Condition("ScaledToZero", True, "ScaledToZero", ""),))
+    _, plan = plans(4, member("a", replicas, 1), sleeper(is_called=True, hpa=live))
+    assert (bounds(plan), share(plan).wanted) == (written, 1)

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from trimtab_controller.decide.replicas.effective_spec import with_fast_steps
-from trimtab_controller.decide.replicas.plan import hpa_plan, preconditions
+from trimtab_controller.decide.replicas.plan import hpa_plan, native_zero, preconditions
 from trimtab_controller.decide.replicas.plan.bounds import Assessment
 from trimtab_controller.decide.replicas.plan.concurrency_target import propose_requests_target
 from trimtab_controller.decide.replicas.plan.guards import GuardContext
@@ -27,6 +27,8 @@ def plan_scaling(
     if assessment.is_urgent:
         tick = tick._replace(rules=with_fast_steps(tick.view, tick.rules))
     view, rules = tick.view, tick.rules
+    signals = native_zero.with_floor_for_use(view, rules, state.idle, assessment.signals)
+    assessment = assessment._replace(signals=signals)
     state = replace(state, desired_replicas=_desired_replicas(tick, assessment, state.desired_replicas))
     # An HPA is created only for instances that report now: after a reinstall, the user's own HPA may still be to come.
     is_sampled = preconditions.has_fresh_samples(view) if view.hpa is None else state.sampled

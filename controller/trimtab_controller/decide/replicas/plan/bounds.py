@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from trimtab_common.policy.scaling_section import Bound, Scaling
+from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.measure.warmup import PendingReplicas
 from trimtab_controller.decide.replicas.plan.guards import MAX, MIN
@@ -82,8 +83,9 @@ def propose_min_replicas(rules: Scaling, current: int, signals: ScalingSignals) 
         return correction
     step = rules.steps.of(current)
     raises = []
-    # A minimum of 0 is not raised to 1, because the autoscaler itself keeps one replica under load.
-    if signals.floor is not None and signals.floor.replicas > max(current, 1):
+    # KEDA's minimum of 0 is not raised to 1, because its triggers keep one replica under load.
+    guaranteed = current if rules.scaler == HPA else max(current, 1)
+    if signals.floor is not None and signals.floor.replicas > guaranteed:
         raises.append(_raise_to(MIN, current, rules.min, signals.floor.replicas, signals.floor.reason))
     if signals.pressure is not None and not signals.floor_covers_demand:
         raises.append(_step_up_for_pressure(MIN, current, rules.min, step, signals))

@@ -127,12 +127,12 @@ def reset_minimum_at_zero(
 ) -> Plan:
     """Plan to reset a stopped workload's minReplicas to the policy's or a schedule's, as it restarts with that many.
 
-    A minimum that allows scale to zero is never raised here, because that would start the workload.
+    It is never raised here under an autoscaler that would then start the workload.
     """
     current = hpa.spec.min_replicas
     target = min(max(rules.min.floor, scheduled_replicas), rules.min.ceiling, hpa.spec.max_replicas)
     pause = parse_pause(hpa.paused, view.now)
-    is_forbidden = pause.lowering if target < current else (pause.raising or hpa.idle_min_replicas is not None)
+    is_forbidden = pause.lowering if target < current else (pause.raising or hpa.wakes_its_workload)
     if not hpa.adopted or current == target or is_forbidden:
         return plan
     minimum = Move(MIN, current, target, Code.NextStart(replicas=current))

@@ -4,6 +4,9 @@ Clients are told to wait one tick before the servers stop. A request that arrive
 keeps the service awake, so no request reaches a stopping server. Only fresh data can prove that a service is idle, and
 a workload that someone else scaled to zero stays there. The steps are the same under an HPA and under KEDA, but for the
 last write: the workload's replicas, or the number that KEDA reads.
+
+An HPA with `minReplicas: 0` may have stopped the workload itself. It is then woken through that HPA's minimum, with or
+without `idleAfter`.
 """
 
 from contextlib import suppress
@@ -16,7 +19,7 @@ from trimtab_common.policy.schema import Mode
 from trimtab_common.scaler_kinds import HPA
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling
 from trimtab_controller.decide.replicas.measure import warmup
-from trimtab_controller.decide.replicas.plan import backlog_usage, keda_metric, preconditions, usage
+from trimtab_controller.decide.replicas.plan import backlog_usage, keda_metric, native_zero, preconditions, usage
 from trimtab_controller.decide.replicas.plan.guards import MIN
 from trimtab_controller.decide.replicas.plan.hpa_plan import with_hold
 from trimtab_controller.decide.replicas.size import due_jobs, schedule
@@ -44,9 +47,10 @@ A longer time would also warn about deliberate starts."""
 def plan_sleep_and_wake(
     view: ServiceView, state: ReplicasState, plan: Plan, warm_up_seconds: float
 ) -> tuple[Plan, ReplicasState]:
-    """Override the autoscaler's plan to scale to zero and back, where the policy has `idleAfter`."""
+    """Override the autoscaler's plan to scale to zero and back, and to end a zero of the HPA's own."""
     state = backlog_usage.track_counted_tasks(view, state)
     plan, state = _plan_life_cycle(view, state, plan, warm_up_seconds)
+    plan = _plan_native_zero(view, state, plan, warm_up_seconds)
     plan = replace(plan, desired_replicas=keda_metric.limit_desired(view, plan.desired_replicas))
     state = keda_metric.track_zero(view, state, plan.desired_replicas)
     if state.desired_rose_at is not None and view.serving and (rules := effective_scaling(view)):
@@ -61,7 +65,9 @@ def _plan_life_cycle(
     scale, hpa = view.scale, view.hpa
     is_marked = hpa is not None and ASLEEP in hpa.annotations
     if not (view.policy.spec.sleeps or is_marked or state.asleep):
-        return plan, replace(state, idle=None, sleep_backoff=None) if state.idle or state.sleep_backoff else state
+        idle = native_zero.track_idle_time(view, state.idle)
+        is_unchanged = idle == state.idle and state.sleep_backoff is None
+        return plan, state if is_unchanged else replace(state, idle=idle, sleep_backoff=None)
     previous = state.asleep
     if scale is not None:
         state = replace(state, asleep=None) if scale.spec_replicas > 0 else replace(state, sleep_backoff=None)
@@ -89,6 +95,52 @@ def _plan_life_cycle(
     if view.none_ready and rules.idleAfter is not None:  # a server is starting, so clients should wait
         plan = _announce_asleep(replace(plan, desired_replicas=plan.desired_replicas or 1), view, rules, state)
     return _plan_while_running(_clear_answered_wake_request(plan, view), view, rules, state, scheduled)
+
+
+def _plan_native_zero(view: ServiceView, state: ReplicasState, plan: Plan, warm_up_seconds: float) -> Plan:
+    """Let callers wait for a workload that its HPA has scaled to zero, from then until it serves again."""
+    hpa, scale = view.hpa, view.scale
+    if hpa is None or scale is None or not hpa.has_native_zero or state.asleep is not None:
+        return plan
+    rules = effective_scaling(view)
+    if rules is None:
+        return plan
+    if scale.spec_replicas > 0:
+        return _announce_asleep(plan, view, rules, state) if view.none_ready else plan
+    obstacle = preconditions.first_obstacle(rules, view, sampled=state.sampled)
+    if not hpa.has_scaled_to_zero or obstacle is None or obstacle.code is not Code.AtZero:
+        return plan
+    if (pause := parse_pause(hpa.paused, view.now)).raising:
+        return _with_hold(plan, Code.Paused(why=f"asleep, and {pause.why}"))
+    if not view.serving:  # a canary may serve beside the workload
+        plan = _announce_asleep(plan, view, rules, state)
+    need = _need_at_native_zero(view, rules, warm_up_seconds)
+    return plan if need is None else _end_native_zero(plan, view, hpa, rules, need)
+
+
+def _end_native_zero(plan: Plan, view: ServiceView, hpa: HpaView, rules: Scaling, need: Floor) -> Plan:
+    """Raise the minimum of an HPA that has scaled its workload to zero, so that it starts the needed replicas."""
+    replicas = max(min(need.replicas, rules.min.ceiling, hpa.spec.max_replicas), hpa.spec.min_replicas)
+    holds = tuple(hold for hold in plan.holds if hold.reason.code is not Code.AtZero)
+    plan = replace(plan, desired_replicas=replicas, holds=holds)
+    # The HPA should start the workload itself, or it would still claim the next zero. Without a metric, it cannot.
+    if hpa.spec.min_replicas > 0 and hpa.metrics_failure is not None:
+        return _with_scale_write(plan, view, replicas, need.reason)
+    return _with_minimum(plan, view, hpa, replicas, need.reason)
+
+
+def _need_at_native_zero(view: ServiceView, rules: Scaling, warm_up_seconds: float) -> Floor | None:
+    """Return the replicas that the policy's floor, a schedule or waiting work asks for; None if nothing does."""
+    has_floor = rules.min.floor > 0 and rules.idleAfter is None
+    evidence = usage.evidence_of_need(view)
+    return highest_floor(
+        (
+            Floor(rules.min.floor, Code.BelowRange(floor=rules.min.floor)) if has_floor else None,
+            None if evidence is None else Floor(1, evidence),
+            schedule.schedule_floor(rules, view.now, view.policy.spec.interval, warm_up_seconds),
+            due_jobs.due_jobs_floor(view, 0.0, warm_up_seconds),
+        )
+    )
 
 
 def _clear_answered_wake_request(plan: Plan, view: ServiceView) -> Plan:
@@ -260,8 +312,12 @@ def _reset_minimum(plan: Plan, view: ServiceView, hpa: HpaView, rules: Scaling, 
 
     An HPA would restart the workload with that many replicas, and KEDA scales to zero only from a minimum of 0.
     """
+    return _with_minimum(plan, view, hpa, min(hpa.spec.min_replicas, rules.min.floor), reason)
+
+
+def _with_minimum(plan: Plan, view: ServiceView, hpa: HpaView, minimum: int, reason: Reason) -> Plan:
+    """Return the plan with this minReplicas in place of its changes to the HPA, regardless of steps and cooldowns."""
     before = hpa.spec
-    minimum = min(before.min_replicas, rules.min.floor)
     changes = tuple(change for change in plan.changes if change.actuator is not Actuator.HPA)
     holds = tuple(hold for hold in plan.holds if hold.field != MIN)
     if minimum == before.min_replicas:
