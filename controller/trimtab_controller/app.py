@@ -44,7 +44,7 @@ from trimtab_controller.limiter.loop import LimitLoop, LimitReporter
 from trimtab_controller.limiter.ready_watch import ReadyWatch, enforces_limit
 from trimtab_controller.limiter.redis import LimitWriter, read_counters
 from trimtab_controller.loop import Loop
-from trimtab_controller.model.outcome import Result
+from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.observe.backlog import BacklogReader
 from trimtab_controller.observe.bullmq import BullMqReader
@@ -202,17 +202,20 @@ class App:
         self.metrics.duration.observe(self.clock.monotonic() - started)
 
     def _run_tick(self, policies: Sequence[LoadPolicy], deadline: Deadline) -> TickReport:
-        """Run one tick, then restore the maximum of the models that have left a GPU pool."""
+        """Run one tick, then restore the maximum of the models that have left a GPU pool, and update the holds."""
         report = self.loop.tick(policies, deadline)
         fence = self.loop.leader.fence()
         if self.loop.actor and fence:
-            outcomes = self.loop.actor.leave_gpu_pools(policies, report.snapshot, fence, deadline)
-            self.metrics.acted(outcomes)
-            for outcome in outcomes:
-                self.log.info(
-                    "leaving GPU pool", policy=outcome.policy, result=outcome.result.value, message=outcome.detail
-                )
+            actor = self.loop.actor
+            self._report_outcomes("leaving GPU pool", actor.leave_gpu_pools(policies, report.snapshot, fence, deadline))
+            self._report_outcomes("scale-down hold", actor.update_scale_down_holds(policies, report, fence, deadline))
         return report
+
+    def _report_outcomes(self, event: str, outcomes: Sequence[Outcome]) -> None:
+        """Count and log the writes that follow a tick."""
+        self.metrics.acted(outcomes)
+        for outcome in outcomes:
+            self.log.info(event, policy=outcome.policy, result=outcome.result.value, message=outcome.detail)
 
     def _release_limits(self, deadline: Deadline) -> None:
         """Raise the low concurrency limits that no policy steers any more, if this replica leads."""

@@ -30,6 +30,7 @@ from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import HpaView, Snapshot, known
 from trimtab_controller.model.state import PolicyState, retain_only
+from trimtab_controller.model.tick import TickReport
 
 GRACE_SECONDS = 1.0  # for the last call of a lane to be cut and its outcome to be written down
 GRACE_SHARE = 0.1  # of the time left, if that is less: a short interval has no second to spare
@@ -119,6 +120,17 @@ class Actor:
             live = known(snapshot.services[policy.key].hpa)
             if self._scaling and live and fence.covers(policy.key) and self._has_stale_grant(policy, live, snapshot.at):
                 batch.run(policy.key, HPA, partial(self._scaling.leave_gpu_pool, policy.key, live, batch))
+        return tuple(outcome for outcomes in batch.outcomes.values() for outcome in outcomes)
+
+    def update_scale_down_holds(
+        self, policies: Sequence[LoadPolicy], report: TickReport, fence: Fence, deadline: Deadline
+    ) -> tuple[Outcome, ...]:
+        """Disable the scale-down of fleets that a tick has left at a raised minimum, and enable that of the others."""
+        batch = WriteBatch(KUBERNETES, fence, deadline)
+        plans = {plan.policy: plan for plan in report.plans}
+        for policy in policies:
+            if self._scaling and fence.covers(policy.key):
+                self._scaling.update_hold(policy, plans[policy.key], report.snapshot.services[policy.key], batch)
         return tuple(outcome for outcomes in batch.outcomes.values() for outcome in outcomes)
 
     def _has_stale_grant(self, policy: LoadPolicy, live: HpaView, now: float) -> bool:

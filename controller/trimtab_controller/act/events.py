@@ -13,8 +13,8 @@ from trimtab_controller.model.snapshot import HpaView
 
 EVENTS_API = "events.k8s.io/v1"
 ADOPTED, RESCALED, HELD, RELEASED = "TrimtabAdopted", "TrimtabRescaled", "TrimtabHeld", "TrimtabReleased"
-RESTORED = "TrimtabRestored"
-QUIET_SECONDS = {RESTORED: 120.0, ADOPTED: 120.0, RESCALED: 120.0, HELD: 3600.0, RELEASED: 120.0}
+RESTORED, PROTECTED, UNPROTECTED = "TrimtabRestored", "TrimtabProtected", "TrimtabUnprotected"
+QUIET_SECONDS = dict.fromkeys((RESTORED, ADOPTED, RESCALED, RELEASED, PROTECTED, UNPROTECTED), 120.0) | {HELD: 3600.0}
 """The time between two identical Events, by reason. The API server deletes an Event after an hour."""
 BURST = 10.0
 REFILL_PER_SECOND = 1 / 30

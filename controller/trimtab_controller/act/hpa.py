@@ -3,27 +3,31 @@
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_common.deadline import Deadline
-from trimtab_common.errors import Conflict, DependencyError, NotFound, Rejected
+from trimtab_common.errors import Conflict, Denied, DependencyError, NotFound, Rejected
 from trimtab_common.kubernetes.client import FIELD_MANAGER, FieldConflict, KubeApi, resource_path
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.scaler_kinds import HPA, ScalerKind
-from trimtab_controller.act.conflict_backoff import ConflictBackoff
-from trimtab_controller.hpa_documents import give_back, patch
+from trimtab_controller.act.conflict_backoff import BACKOFF_SECONDS, ConflictBackoff
+from trimtab_controller.hpa_documents import give_back, patch, scale_down_hold
 from trimtab_controller.hpa_documents.advice import annotate_command
 from trimtab_controller.hpa_documents.ownership import restricted_to
 from trimtab_controller.hpa_documents.parse import (
+    INSTALLATION,
     OWN_MAX,
     PAUSED,
+    owns,
     parse_autoscaler,
     policy_of,
     seen_by_policy,
     with_moved,
     with_status,
 )
+from trimtab_controller.hpa_documents.scale_down_hold import Fleet, HoldChange
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import HpaWrite
@@ -64,10 +68,13 @@ class HpaWriter:
         self._installation = installation
         self._backoffs: dict[str, ConflictBackoff] = {}
         """By policy."""
+        self._hold_refused_at: dict[str, float] = {}
+        """By policy: when the cluster last refused or dropped a scale-down hold, as an admission policy may."""
 
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self._backoffs)
+        retain_only(kept, self._hold_refused_at)
 
     def write(
         self, write: HpaWrite, *, policy: str, scaling: Scaling, at: float, fence: Fence, deadline: Deadline
@@ -136,7 +143,9 @@ class HpaWriter:
         backoff.record_write(answer if live is None else replace(answer, moved=live.moved))
         adopts = live is not None and not live.adopted
         adoption = _describe_adoption(live, write, policy) if live is not None and adopts else ""
-        detail = f"{name}: {_describe_write(write)}{adoption}"
+        ends_hold = live is not None and live.is_scale_down_held and not answer.is_scale_down_held
+        release = f"; {scale_down_hold.ENDED}" if ends_hold else ""
+        detail = f"{name}: {_describe_write(write)}{release}{adoption}"
         return Written(Result.DONE, detail, answer, adopted=adopts)
 
     def give_back(self, live: HpaView, *, at: float, renamed: bool, deadline: Deadline) -> Written:
@@ -166,12 +175,12 @@ class HpaWriter:
         return Written(Result.DONE, f"{name}: policy {policy} is gone; {words}", live)
 
     def _remove_copied_marks(self, namespace: str, name: str, deadline: Deadline) -> str:
-        """Remove Trimtab's annotations from a generated HPA. Return a remark if they stay, which does no harm."""
+        """Remove Trimtab's annotations and scale-down hold from a generated HPA. Return a remark if they stay."""
         try:
             made = self.read(HPA, namespace, name, deadline) if name else None
-            if made is not None and (marks := give_back.copied_marks(made)):
+            if made is not None and (removal := give_back.copies_patch(made)):
                 path = resource_path(HPA.api, HPA.plural, namespace, name)
-                self._kube.merge(path, {"metadata": {"annotations": marks}}, deadline=deadline)
+                self._kube.merge(path, removal, deadline=deadline)
         except DependencyError as error:
             return f"; HPA {name} keeps its copies of the trimtab/ annotations: {error.message}"
         return ""
@@ -195,6 +204,65 @@ class HpaWriter:
         except Conflict:
             return Written(Result.REFUSED, f"{name}: it changed while being written; the next tick looks again", live)
         return Written(Result.DONE, f"{name}: {_describe_write(write)}", answer)
+
+    def update_hold(
+        self, seen: HpaView, fleet: Fleet | None, *, policy: str, scaling: Scaling, fence: Fence, deadline: Deadline
+    ) -> Written:
+        """Set or release the scale-down hold, if a fresh read still calls for that.
+
+        It is set by a write of its own, so that a cluster that refuses it still gets the raised minimum.
+        """
+        for _ in range(WRITE_ATTEMPTS):
+            live = self.read(seen.scaler, seen.namespace, seen.name, deadline)
+            if live is None or not self.is_marked_for(policy, live) or not fence.valid():
+                break
+            with suppress(Conflict):
+                match scale_down_hold.due_change(live, fleet, self._clock.time()):
+                    case HoldChange.RELEASE:
+                        return self._release_hold(live, deadline)
+                    case HoldChange.SET if fleet is not None and self._may_set_hold(live, fleet, policy):
+                        return self._set_hold(live, policy, scaling, deadline)
+                    case _:
+                        break
+        return Written(Result.UNCHANGED, "")
+
+    def is_marked_for(self, policy: str, live: HpaView) -> bool:
+        """Return whether this installation has written the object, and no other policy or controller has it now."""
+        is_ours = live.annotations.get(INSTALLATION, "") == self._installation
+        return is_ours and policy_of(live) in {policy, None} and live.foreign_owner is None and not live.deleted
+
+    def _may_set_hold(self, live: HpaView, fleet: Fleet, policy: str) -> bool:
+        """Return whether the planned minimum has been written, and the cluster has not recently refused a hold."""
+        is_raised = live.adopted and owns(live, "minReplicas") and live.spec.min_replicas >= fleet.minimum
+        return is_raised and self._clock.monotonic() - self._hold_refused_at.get(policy, -inf) >= BACKOFF_SECONDS
+
+    def _set_hold(self, live: HpaView, policy: str, scaling: Scaling, deadline: Deadline) -> Written:
+        """Apply the scale-down hold with the current bounds. Back off if the cluster does not accept it."""
+        name = f"{live.scaler.word} {live.name}"
+        live = restricted_to(live, scaling.handed_over, inherits_minimum=scaling.inherits_minimum)
+        write = HpaWrite(live.namespace, live.name, live.spec, live.spec, "")
+        wanted = patch.apply_body(write, policy, live, self._installation, scaling, sets_hold=True)
+        path = resource_path(live.scaler.api, live.scaler.plural, live.namespace, live.name)
+        try:
+            answer = self._apply(path, wanted, live, deadline)
+        except (Denied, Rejected) as error:
+            why = error.message
+        else:
+            if answer.is_scale_down_held:
+                return Written(Result.DONE, f"{name}: {scale_down_hold.EXPLANATION}", answer)
+            why = "the API server has dropped it"
+        self._hold_refused_at[policy] = self._clock.monotonic()
+        detail = f"{name}: scale-down cannot be disabled, so a deployment that resets the minimum can stop pods: {why}"
+        return Written(Result.REFUSED, detail, live, held=True)
+
+    def _release_hold(self, live: HpaView, deadline: Deadline) -> Written:
+        """Remove the scale-down hold. Neither a pause nor another manager's bounds prevent that."""
+        path = resource_path(live.scaler.api, live.scaler.plural, live.namespace, live.name)
+        query = {"fieldManager": FIELD_MANAGER}
+        answer = self._kube.merge(path, scale_down_hold.release_body(live), query=query, deadline=deadline)
+        return Written(
+            Result.DONE, f"{live.scaler.word} {live.name}: {scale_down_hold.ENDED}", parse_autoscaler(answer)
+        )
 
     def read(self, scaler: ScalerKind, namespace: str, name: str, deadline: Deadline) -> HpaView | None:
         """Fetch an HPA or ScaledObject from the API server, or return None if it does not exist."""

@@ -8,16 +8,26 @@ from trimtab._clock import Clock
 from trimtab_common.deadline import Deadline
 from trimtab_common.kubernetes.client import KubeApi
 from trimtab_common.policy.scaling_section import Scaling
-from trimtab_common.policy.schema import LoadPolicy
+from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_common.scaler_kinds import ScalerKind
-from trimtab_controller.act.events import ADOPTED, HELD, RELEASED, RESCALED, RESTORED, EventRecorder
+from trimtab_controller.act.events import (
+    ADOPTED,
+    HELD,
+    PROTECTED,
+    RELEASED,
+    RESCALED,
+    RESTORED,
+    UNPROTECTED,
+    EventRecorder,
+)
 from trimtab_controller.act.hpa import HpaWriter, Written
 from trimtab_controller.act.scale_to_zero import SleepWriter
 from trimtab_controller.act.write_batch import EVENT, HPA, Task, WriteBatch, has_effect, reportable_holds
+from trimtab_controller.hpa_documents.scale_down_hold import Fleet, due_change
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import AS_WANTED, Code, Reason
-from trimtab_controller.model.snapshot import HpaSpec, HpaView
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, ServiceSnapshot, known
 from trimtab_controller.model.state import retain_only
 
 type PendingEvents = list[tuple[str, Written]]
@@ -71,6 +81,35 @@ class ScalingWriter:
         """Give a former member of a GPU pool its own maxReplicas back, and post an Event."""
         written = self._hpas.leave_gpu_pool(live, policy=policy, fence=batch.fence, deadline=batch.deadline)
         events = self._post_write_event(policy, written, batch.deadline)
+        return [Outcome(policy, HPA, written.result, written.detail), *events]
+
+    def update_hold(self, policy: LoadPolicy, plan: Plan, service: ServiceSnapshot, batch: WriteBatch) -> None:
+        """Set or release a scale-down hold after the tick's other writes. Make no request if none seems due."""
+        seen, scale = known(service.hpa), known(service.scale)
+        if seen is None or policy.spec.scaling is None:
+            return
+        fleet = None
+        if policy.spec.mode is Mode.ENFORCE:
+            if scale is None:
+                return
+            planned = seen.spec if plan.hpa is None else plan.hpa.after
+            fleet = Fleet(scale.spec_replicas, planned.min_replicas, is_guarded=plan.guard is not None)
+        is_ours = self._hpas.is_marked_for(policy.key, seen) or has_effect(HPA, policy, plan)
+        if is_ours and due_change(seen, fleet, plan.at) is not None:
+            batch.run(policy.key, HPA, partial(self._write_hold, policy.key, policy.spec.scaling, seen, fleet, batch))
+
+    def _write_hold(
+        self, policy: str, scaling: Scaling, seen: HpaView, fleet: Fleet | None, batch: WriteBatch
+    ) -> list[Outcome]:
+        """Write a change of the scale-down hold, and post an Event about it."""
+        deadline = batch.deadline
+        written = self._hpas.update_hold(
+            seen, fleet, policy=policy, scaling=scaling, fence=batch.fence, deadline=deadline
+        )
+        if written.live is None:
+            return []
+        reason = PROTECTED if written.live.is_scale_down_held else UNPROTECTED
+        events = self._events.record(policy, written.live, reason, written.detail, deadline, warns=written.held)
         return [Outcome(policy, HPA, written.result, written.detail), *events]
 
     def _scale(self, policy: LoadPolicy, plan: Plan, batch: WriteBatch, pending_events: PendingEvents) -> list[Outcome]:

@@ -16,6 +16,7 @@ from trimtab_controller.app import App, build
 from trimtab_controller.commands.gpu_pool_text import format_gpu_pool, pool_reports
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_value, table
+from trimtab_controller.hpa_documents.advice import minimum_warnings
 from trimtab_controller.model.backlog_report import backlog_report
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.slo_status import slo_report
@@ -35,6 +36,7 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK, skew
         report = app.once(app.store.policies)
         warnings = [*map(str, app.store.current.warnings), *_warnings_about_pods(app, report.snapshot)]
         warnings += app.loop.observer.metric_warnings.texts()
+        warnings += minimum_warnings(report.snapshot)
     pools = pool_reports(report.plans)
     backlogs = {key: backlog_report(service.backlog) for key, service in report.snapshot.services.items()}
     problems = (

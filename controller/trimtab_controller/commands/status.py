@@ -24,6 +24,7 @@ from trimtab_controller.commands.table import format_number, table
 from trimtab_controller.decide.replicas.plan.preconditions import why_replicas_are_contested
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import build_view
+from trimtab_controller.hpa_documents.advice import minimum_warnings
 from trimtab_controller.hpa_documents.parse import ASLEEP
 from trimtab_controller.hpa_documents.patch import describe_target
 from trimtab_controller.hpa_documents.triggers import PLACEHOLDERS
@@ -69,8 +70,9 @@ def status(
     with build(settings, dry_run=True, daemon=False, clock=clock, skew=skew) as app:
         while True:
             app.store.refresh()
-            state, problems = _collect_status(app)
+            state, problems, about_manifests = _collect_status(app)
             warnings = [*map(str, app.store.current.warnings), *app.loop.observer.metric_warnings.texts()]
+            warnings += about_manifests
             members = [policy for policy in app.store.policies if policy.gpu_pool is not None]
             pools = pool_reports(app.once(members).plans) if members else []  # only a decision knows what they want
             document = {"policies": state, "gpu_pools": pools, "problems": problems, "warnings": warnings}
@@ -86,8 +88,8 @@ def status(
             app.clock.sleep(watch_seconds)
 
 
-def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str]]:
-    """Read each policy's ranking, limit, autoscaler and queue; return them as JSON-ready dicts, with the problems."""
+def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str], list[str]]:
+    """Read each policy's ranking, limit, autoscaler and queue; return them as dicts, with problems and warnings."""
     now = app.clock.time()
     snapshot = app.loop.observer.observe(app.store.policies, now, Deadline.after(READ_TIMEOUT_SECONDS, app.clock))
     problems = [*(f"rejected: {fault}" for fault in app.store.current.faults), *snapshot.problems]
@@ -127,7 +129,7 @@ def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str]]:
             has_counters = known(service.admission) is not None
             state["admission"] = admission_status(level) if has_counters else encode_reading(service.admission)
         states.append(state)
-    return states, list(dict.fromkeys(problems))
+    return states, list(dict.fromkeys(problems)), minimum_warnings(snapshot)
 
 
 def _service_level(policy: LoadPolicy, snapshot: Snapshot, now: float) -> ServiceLevel:
@@ -161,6 +163,7 @@ def _hpa_status(view: HpaView) -> dict[str, Any]:
     """Convert an autoscaler's spec, replica counts and conditions to a JSON-ready dict."""
     return {**asdict(view.spec), "current_replicas": view.current_replicas, "desired_replicas": view.desired_replicas,
             "foreign_owner": view.foreign_owner, "paused": view.paused, "asleep_since": view.annotations.get(ASLEEP),
+            "scale_down_held": view.is_scale_down_held,
             "conditions": [asdict(condition) for condition in view.conditions]}  # fmt: skip
 
 
@@ -269,6 +272,7 @@ def _format_hpa(hpa: dict[str, Any]) -> str:
     notes = [f"owned by {hpa['foreign_owner']}"] if hpa["foreign_owner"] else []
     notes += [f"paused: {hpa['paused']}"] if hpa["paused"] else []
     notes += [f"asleep since {hpa['asleep_since']}, until the next request"] if hpa["asleep_since"] else []
+    notes += ["scale-down held at the raised minimum"] if hpa.get("scale_down_held") else []
     notes += [hpa["held"]] if hpa.get("held") else []
     conditions = [f"{c['type']}: {c['reason']}" for c in hpa["conditions"] if c["reason"]]
     notes += [f"conditions: {', '.join(conditions)}"] if conditions else []

@@ -7,10 +7,11 @@ Users follow them under load, and their deployment tool runs afterwards. A comma
 import json
 
 from trimtab._project import DOCS
-from trimtab_common.scaler_kinds import ScalerKind
+from trimtab_common.scaler_kinds import SCALED_OBJECT, ScalerKind
+from trimtab_controller.hpa_documents.manifest import find_manifest
 from trimtab_controller.hpa_documents.parse import MANAGER, USER_MANAGER, is_run_by_hand
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.model.snapshot import HpaView, Snapshot, known
 
 CLIENT_SIDE_APPLIERS = ("kubectl-client-side-apply", "helm")
 """Managers that apply a manifest again with each deployment, although they appear as plain updates."""
@@ -50,14 +51,35 @@ def describe_remedy(manager: str, fields: str) -> str:
     return f"It cannot ignore {fields}, so follow {DOCS}/gitops.md#migrate-an-existing-manifest"
 
 
+def minimum_warnings(snapshot: Snapshot) -> list[str]:
+    """Return a warning for each autoscaler whose manifest states a minimum that its policy moves."""
+    views = (known(service.hpa) for service in snapshot.services.values())
+    return [warning for view in views if view is not None and (warning := _minimum_warning(view))]
+
+
+def _minimum_warning(view: HpaView) -> str | None:
+    """Return that warning for one autoscaler, with its remedy; None if it needs none."""
+    manifest = find_manifest(view) if "minReplicas" in view.moved and view.foreign_owner is None else None
+    if manifest is None or not manifest.states_minimum:
+        return None
+    manager, field = manifest.deployer.manager, view.scaler.min
+    remedy = describe_remedy(manager, field)
+    if view.scaler == SCALED_OBJECT and is_run_by_hand(manager):
+        remedy = f"See {DOCS}/gitops.md#scaledobject"
+    subject = f"{view.scaler.word} {view.namespace}/{view.name}"
+    return f"the manifest of {subject} states {field}, so {manager} can reset what Trimtab raises. {remedy}"
+
+
 def manifest_warning(view: HpaView) -> Reason | None:
     """Return a warning if a deployment tool's manifest contains a field that the policy moves."""
     fields_by_manager: dict[str, set[str]] = {}
     conflicts = False
+    manifest = find_manifest(view)
     for entry in view.managed_fields:
-        fields = {field for field in view.moved if field in entry.fields}
-        if not entry.applies and view.spec.min_replicas == view.scaler.default_min:
-            fields.discard("minReplicas")  # an update also owns the default that the API server filled in
+        stated = entry.fields - {"minReplicas"}
+        if manifest is not None and manifest.states_minimum and entry == manifest.deployer:
+            stated |= {"minReplicas"}
+        fields = stated.intersection(view.moved)
         if fields and entry.manager != MANAGER and (entry.applies or entry.manager in CLIENT_SIDE_APPLIERS):
             fields_by_manager.setdefault(entry.manager, set()).update(fields)
             conflicts |= entry.applies

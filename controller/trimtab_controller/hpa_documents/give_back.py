@@ -7,7 +7,9 @@ from typing import Any
 
 from trimtab._project import DOCS
 from trimtab_common.scaler_kinds import BOUNDS, FIELDS
+from trimtab_controller.hpa_documents import scale_down_hold
 from trimtab_controller.hpa_documents.advice import set_minimum_command
+from trimtab_controller.hpa_documents.manifest import MANIFEST
 from trimtab_controller.hpa_documents.own_metric import reads_trimtab
 from trimtab_controller.hpa_documents.parse import (
     ADOPTED_BY,
@@ -18,6 +20,7 @@ from trimtab_controller.hpa_documents.parse import (
     ORIGINAL,
     OWN_MAX,
     PAUSED,
+    SCALE_DOWN_HOLD,
     declaring_managers,
     field_values,
     max_without_gpu_pool,
@@ -51,7 +54,14 @@ def obstacle_to_giving_back(live: HpaView, at: float) -> str | None:
 
 
 def restore_patch(live: HpaView) -> tuple[list[dict[str, Any]], str]:
-    """Return the JSON Patch that restores the values the HPA was adopted with, and a description of it.
+    """Return the JSON Patch that restores the HPA's spec as it was adopted, and a description of it."""
+    operations, words = _restore_values(live)
+    operations += [{"op": "remove", "path": f"/spec/{'/'.join(path)}"} for path in live.held_paths]
+    return [_version_test(live), *operations] if operations else [], words
+
+
+def _restore_values(live: HpaView) -> tuple[list[dict[str, Any]], str]:
+    """Return the JSON Patch operations that restore the original bounds and targets, and a description of them.
 
     The HPA applies a changed bound at once, without stabilisation.
     So maxReplicas is kept at the running replicas or above,
@@ -60,8 +70,7 @@ def restore_patch(live: HpaView) -> tuple[list[dict[str, Any]], str]:
     originally, now = original_values(live), field_values(live.spec)
     ours = [field for field in FIELDS if owns(live, field)]  # the rest has been taken back already
     if live.created and (own := without_grant(live)) != live.spec:
-        operations = _restoring_operations(live, own, ["maxReplicas"])
-        return [_version_test(live), *operations], f"back to {describe_spec(own)}"
+        return _restoring_operations(live, own, ["maxReplicas"]), f"back to {describe_spec(own)}"
     if live.created or not originally or not ours:
         return [], f"it stays as it is, {describe_spec(live.spec)}"
     back = {field: (originally if field in ours else now)[field] for field in FIELDS}
@@ -78,7 +87,7 @@ def restore_patch(live: HpaView) -> tuple[list[dict[str, Any]], str]:
         words += (
             f"; {high} replicas run, so maxReplicas is not yet {originally['maxReplicas']} as it was: set it yourself"
         )
-    return [_version_test(live), *operations], words + _scale_down_warning(live, after.min_replicas)
+    return operations, words + _scale_down_warning(live, after.min_replicas)
 
 
 def without_grant(live: HpaView) -> HpaSpec:
@@ -145,7 +154,7 @@ def release_patch(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
     """
     marks = {policy_annotation(live), ADOPTED_BY}
     if not renamed:
-        marks |= {ORIGINAL, OWN_MAX, INSTALLATION, ASLEEP, SLEEP_RECORD}
+        marks |= {ORIGINAL, OWN_MAX, INSTALLATION, ASLEEP, SLEEP_RECORD, SCALE_DOWN_HOLD, MANIFEST}
         if not declaring_managers(live, PAUSED):
             marks.add(PAUSED)
     gone = [f"annotations/{name.replace('/', '~1')}" for name in sorted(marks) if name in live.annotations]
@@ -162,9 +171,10 @@ def release_patch(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
     return [_version_test(live), *operations]
 
 
-def copied_marks(made: HpaView) -> dict[str, None]:
-    """Return the annotations of a merge patch that removes what KEDA has copied to its HPA, and never removes."""
-    return dict.fromkeys(name for name in made.annotations if name.startswith("trimtab/"))
+def copies_patch(made: HpaView) -> dict[str, Any]:
+    """Return the merge patch that removes what KEDA has copied to its HPA and may leave there; empty without any."""
+    marks = dict.fromkeys(name for name in made.annotations if name.startswith("trimtab/"))
+    return {"metadata": {"annotations": marks}, **scale_down_hold.spec_removals(made)} if marks else {}
 
 
 def _version_test(live: HpaView) -> dict[str, Any]:

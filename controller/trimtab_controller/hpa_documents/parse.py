@@ -18,6 +18,16 @@ from trimtab_common.kubernetes.api_types import (
     parse_object,
 )
 from trimtab_common.scaler_kinds import BOUNDS, FIELDS, HPA, KINDS, SCALED_OBJECT, ScalerKind
+from trimtab_controller.hpa_documents.behavior import (
+    BEHAVIOR_PATHS,
+    DEFAULT_SELECT,
+    DISABLED,
+    DOWN_SELECT,
+    behavior_of,
+    find_held_paths,
+    value_at,
+    without_paths,
+)
 from trimtab_controller.hpa_documents.triggers import CORES_PLACEHOLDER, REQUESTS, RESOURCES, movable_target
 from trimtab_controller.model.snapshot import (
     Condition,
@@ -45,6 +55,10 @@ ASLEEP = "trimtab/asleep"
 """The annotation with the time at which Trimtab scaled the workload to zero. Without it, a zero is someone else's."""
 OWN_MAX = "trimtab/max-without-gpu-pool"
 """The annotation that marks maxReplicas as a GPU pool's grant. Its value returns when the model leaves."""
+SCALE_DOWN_HOLD = "trimtab/scale-down-hold"
+"""The annotation that marks a disabled scale-down as Trimtab's, unless its value is `HOLD_ENDED`."""
+HOLD_ENDED = "ended"
+LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 ADOPT = "adopt"
 """The value of `trimtab/policy` with which a user hands over an HPA that another controller holds."""
 ADOPTED_BY = "trimtab/adopted-by"
@@ -77,9 +91,16 @@ _MANIFEST_TOOLS = ("kubectl-client-side-apply", "kubectl", "helm", "before-first
 """Managers that apply whole manifests, so a value that they set was not necessarily just chosen by a person."""
 _ONE_OFF_MANAGERS = (MANAGER, "kubectl-annotate", *INTERACTIVE_MANAGERS)
 """Managers that do not set an annotation again after it has changed. Any other is assumed to apply a manifest."""
-_KEDA_MANAGERS = ("keda", "keda-operator")
+KEDA_MANAGERS = ("keda", "keda-operator")
 """KEDA adds its finalizer with a PUT that normalizes `triggers`, and so owns them without setting a value."""
 TARGET_REF = "scaleTargetRef"
+SELECT_POLICY = "scaleDown.selectPolicy"
+_UP_SELECT_POLICY = "scaleUp.selectPolicy"
+_BEHAVIOR_FIELDS = {
+    SELECT_POLICY: ("f:scaleDown", "f:selectPolicy"),
+    _UP_SELECT_POLICY: ("f:scaleUp", "f:selectPolicy"),
+}
+"""The fields of `behavior` whose managers matter, with their paths in `managedFields`."""
 
 
 def parse_autoscaler(raw: Raw) -> HpaView:
@@ -115,7 +136,7 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         namespace=metadata.namespace,
         scaler=scaler,
         metrics=metrics,
-        behavior=_behavior(raw["spec"]),
+        behavior=behavior_of(raw["spec"], scaler),
         created=is_created,
         foreign_owner=_foreign_owner(live, raw["spec"].get(scaler.part)),
         paused=_pause_value(annotations),
@@ -130,6 +151,8 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         cooldown_seconds=_cooldown_seconds(live),
         unset=tuple(bound for bound in BOUNDS if getattr(spec, bound) is None),
     )
+    if view.behavior is not None:
+        view = _with_scale_down_hold(view, raw["spec"])
     is_applied = any(entry.manager == MANAGER and entry.applies for entry in entries)
     view = replace(view, adopted=is_applied and policy_of(view) is not None)
     least = None if spec.idleReplicaCount is None else spec.idleReplicaCount + 1  # or KEDA refuses
@@ -193,11 +216,52 @@ def _without_stale_status(view: HpaView) -> HpaView:
     )
 
 
-def _behavior(spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """Return the HPA scaling behavior from the spec of an HPA or a ScaledObject, if it has one."""
-    of_keda = (spec.get("advanced") or {}).get("horizontalPodAutoscalerConfig") or {}
-    behavior: Mapping[str, Any] | None = spec.get("behavior") or of_keda.get("behavior")
-    return behavior
+def _with_scale_down_hold(view: HpaView, spec: Mapping[str, Any]) -> HpaView:
+    """Return the view with Trimtab's scale-down hold, if it has one, taken out of its `behavior`."""
+    is_chosen = _is_select_policy_chosen(view)
+    if not has_hold_annotation(view.annotations):
+        return replace(view, has_own_select_policy=is_chosen)
+    paths = find_held_paths(spec, view.scaler, is_chosen=is_chosen)
+    return replace(
+        view,
+        behavior=behavior_of(without_paths(spec, paths), view.scaler),
+        is_scale_down_held=not is_chosen and value_at(view.behavior, DOWN_SELECT) == DISABLED,
+        held_paths=paths,
+        has_own_select_policy=is_chosen,
+    )
+
+
+def _is_select_policy_chosen(view: HpaView) -> bool:
+    """Return whether the scale-down's `selectPolicy` is the owner's choice, and neither a default nor Trimtab's."""
+    value = value_at(view.behavior, DOWN_SELECT)
+    if value is None:
+        return False
+    may_be_default = value == DEFAULT_SELECT and view.scaler == HPA
+    may_be_held = value == DISABLED and has_hold_annotation(view.annotations)
+    if not (may_be_default or may_be_held):
+        return True
+    for entry in view.managed_fields:
+        # An update that adds a `behavior` owns the defaults of both directions.
+        owns_default = may_be_default and _UP_SELECT_POLICY in entry.fields
+        is_deliberate = entry.applies or (entry.manager in INTERACTIVE_MANAGERS and not owns_default)
+        if SELECT_POLICY in entry.fields and entry.manager != MANAGER and is_deliberate:
+            return True
+    applied = behavior_of(last_applied_spec(view.annotations) or {}, view.scaler)
+    return bool(value_at(applied, DOWN_SELECT) == value)
+
+
+def has_hold_annotation(annotations: Mapping[str, str]) -> bool:
+    """Return whether the annotations say that Trimtab has disabled the object's scale-down."""
+    return annotations.get(SCALE_DOWN_HOLD, HOLD_ENDED) != HOLD_ENDED
+
+
+def last_applied_spec(annotations: Mapping[str, str]) -> dict[str, Any] | None:
+    """Return the spec of the manifest that was last applied client-side; None if there is no valid one."""
+    try:
+        spec = value_at(json.loads(annotations.get(LAST_APPLIED, "{}")), ("spec",))
+    except ValueError, RecursionError:
+        return None
+    return spec if isinstance(spec, dict) else None
 
 
 def parse_autoscaler_list(raw: Raw, scaler: ScalerKind) -> list[HpaView | None]:
@@ -346,7 +410,7 @@ def blocking_owner(view: HpaView, fields: Sequence[str]) -> FieldOwner | None:
     """
     if _awaits_adoption(view):
         return None
-    yielding = {MANAGER, *(_KEDA_MANAGERS if view.scaler == SCALED_OBJECT else ())}
+    yielding = {MANAGER, *(KEDA_MANAGERS if view.scaler == SCALED_OBJECT else ())}
     if view.annotations.get(POLICY) == ADOPT:
         yielding |= declaring_managers(view, POLICY)
     current, original = field_values(view.spec), original_values(view)
@@ -372,10 +436,13 @@ def is_run_by_hand(manager: str) -> bool:
 def _managed_fields(live: RawAutoscaler, scaler: ScalerKind) -> tuple[ManagedFieldsEntry, ...]:
     """Return the object's managedFields entries, each reduced to the fields that Trimtab cares about."""
     names = {**scaler.names, TARGET_REF: TARGET_REF}
+    behavior_path = tuple(f"f:{key}" for key in BEHAVIOR_PATHS.get(scaler.kind, ()))
     entries = []
     for entry in live.metadata.managedFields or ():
         owned = (entry.fieldsV1 or {}).get("f:spec") or {}
         fields = frozenset(field for field, name in names.items() if f"f:{name}" in owned)
+        if behavior := value_at(owned, behavior_path):
+            fields |= {field for field, path in _BEHAVIOR_FIELDS.items() if value_at(behavior, path) is not None}
         owned_annotations = ((entry.fieldsV1 or {}).get("f:metadata") or {}).get("f:annotations")
         keys = owned_annotations if isinstance(owned_annotations, dict) else {}
         annotations = frozenset(name for name in (POLICY, PAUSED) if f"f:{name}" in keys)

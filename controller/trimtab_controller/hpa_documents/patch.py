@@ -6,6 +6,8 @@ from typing import Any
 
 from trimtab_common.policy.scaling_section import Scaling
 from trimtab_common.scaler_kinds import FIELDS, HPA
+from trimtab_controller.hpa_documents import scale_down_hold
+from trimtab_controller.hpa_documents.manifest import MANIFEST, manifest_annotation
 from trimtab_controller.hpa_documents.parse import (
     INSTALLATION,
     MANAGED_BY,
@@ -13,6 +15,7 @@ from trimtab_controller.hpa_documents.parse import (
     ORIGINAL,
     OWN_MAX,
     POLICY,
+    SCALE_DOWN_HOLD,
     TARGET_REF,
     blocking_owner,
     field_managers,
@@ -30,9 +33,19 @@ from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
 
 
 def apply_body(
-    write: HpaWrite, policy: str, live: HpaView | None, installation: str = "", scaling: Scaling | None = None
+    write: HpaWrite,
+    policy: str,
+    live: HpaView | None,
+    installation: str = "",
+    scaling: Scaling | None = None,
+    *,
+    sets_hold: bool = False,
 ) -> dict[str, Any]:
-    """Return the apply body with every field that Trimtab owns after this write."""
+    """Return the apply body with every field that Trimtab owns after this write.
+
+    Args:
+        sets_hold: whether the write begins a scale-down hold.
+    """
     after, scaler = write.after, HPA if live is None else live.scaler
     marks = {POLICY if live is None else policy_annotation(live): policy}
     metadata = dict[str, Any](name=write.name, namespace=write.namespace)
@@ -50,6 +63,11 @@ def apply_body(
     spec = {scaler.names[field]: wanted[field] for field in FIELDS if live is None or _is_applied(field, live, after)}
     if live is None or live.created or _is_sole_owner(live, TARGET_REF):
         spec[TARGET_REF] = {"apiVersion": after.target_api, "kind": after.target_kind, "name": after.target_name}
+    if live is not None:
+        holds = sets_hold or scale_down_hold.survives_write(live, after)
+        spec |= scale_down_hold.applied_spec(live, holds=holds)
+        records = {SCALE_DOWN_HOLD: scale_down_hold.annotation(live, holds=holds), MANIFEST: manifest_annotation(live)}
+        marks |= {name: value for name, value in records.items() if value}
     applied = {"apiVersion": scaler.api, "kind": scaler.kind, "metadata": {**metadata, "annotations": marks}}
     return {**applied, "spec": spec} if spec else applied
 

@@ -3,7 +3,7 @@
 import pytest
 from support.objects import hpa, scaled_object
 
-from trimtab_controller.hpa_documents.give_back import copied_marks, obstacle_to_giving_back
+from trimtab_controller.hpa_documents.give_back import copies_patch, obstacle_to_giving_back
 from trimtab_controller.hpa_documents.parse import parse_autoscaler, with_status
 from trimtab_controller.hpa_documents.write_checks import parse_pause
 
@@ -117,4 +117,4 @@ def test_active_triggers_are_found_by_the_index_in_their_metric_name(report, ind
 
 def test_only_trimtabs_annotations_are_removed_from_kedas_hpa():
     made = hpa_at_zero(annotations={"trimtab/policy": "models/web", "team": "a"})
-    assert copied_marks(made) == {"trimtab/policy": None}
+    assert copies_patch(made) == {"metadata": {"annotations": {"trimtab/policy": None}}}

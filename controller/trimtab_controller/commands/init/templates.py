@@ -17,6 +17,8 @@ from trimtab_common.terminal import printable
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.gateway import in_cluster_url, namespace_flags
 from trimtab_controller.commands.init.slo import suggest_slo
+from trimtab_controller.hpa_documents.manifest import find_manifest
+from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo
 from trimtab_controller.observe.prometheus.scrape_detection import round_scrape_interval
 
 KUSTOMIZATION = "kustomization.yaml"
@@ -228,24 +230,33 @@ def _render_scaling_example(service: DiscoveredService) -> str:
 def manifest_advice(fleet: Sequence[DiscoveredService]) -> list[str]:
     """Return how to keep deployments from resetting the minimums that the generated policies move."""
     moved = [
-        (autoscaler.scaler, f"{service.namespace}/{autoscaler.name}")
+        (autoscaler.scaler, f"{service.namespace}/{autoscaler.name}", _states_minimum(autoscaler))
         for service in fleet
         if (autoscaler := service.scaler) and service.workload and autoscaler.low and not autoscaler.owner
         if not service.replicas_conflict
     ]
     advice = []
-    if hpas := ", ".join(name for scaler, name in moved if scaler == HPA):
+    for kind in (HPA, SCALED_OBJECT):
+        if names := ", ".join(name for scaler, name, is_stated in moved if scaler == kind and is_stated):
+            advice.append(f"The manifest of {kind.word} {names} states {kind.min}.")
+    if hpas := ", ".join(name for scaler, name, is_stated in moved if scaler == HPA and is_stated is not False):
         advice.append(
             f"Once its policy is in `mode: enforce`, remove minReplicas from the manifest of HPA {hpas}. "
             "Otherwise each deployment resets the minimum. "
             f"Removing it can stop pods too, so follow {DOCS}/gitops.md#migrate-an-existing-manifest."
         )
-    if scaled_objects := ", ".join(name for scaler, name in moved if scaler == SCALED_OBJECT):
+    if scaled_objects := ", ".join(name for scaler, name, _ in moved if scaler == SCALED_OBJECT):
         advice.append(
             f"Deployments can reset the minReplicaCount of ScaledObject {scaled_objects}, and omitting it means 0. "
             f"See {DOCS}/gitops.md#scaledobject."
         )
     return advice
+
+
+def _states_minimum(autoscaler: AutoscalerInfo) -> bool | None:
+    """Return whether an autoscaler's manifest states its minimum; None if that is not known."""
+    manifest = None if autoscaler.view is None else find_manifest(autoscaler.view)
+    return None if manifest is None else manifest.states_minimum
 
 
 def home_namespace(namespaces: Counter[str]) -> str:
