@@ -10,4 +10,5 @@
    it is idle.
 
 The same floors also go to KEDA (`keda_metric`) and to a GPU pool (`pool_request`).
+`native_zero` adds a floor of one replica under an HPA with `minReplicas: 0`.
 """

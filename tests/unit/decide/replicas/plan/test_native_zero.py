@@ -15,7 +15,7 @@ from trimtab_controller.hpa_model import sync
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Failed, Replicas
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.snapshot import Callers, Condition, FieldOwner, Known, NotAsked
+from trimtab_controller.model.snapshot import Callers, Condition, DueWork, FieldOwner, Known, NotAsked, QueueView
 from trimtab_controller.model.traffic import Traffic
 from trimtab_controller.observe.redis import unknown_redis
 
@@ -31,6 +31,7 @@ NO_METRIC = Condition("ScalingActive", False, "FailedGetExternalMetric", "")
 ADOPTED_AT_ZERO = {ORIGINAL: json.dumps({"minReplicas": 0, "maxReplicas": 8})}
 NOBODY = Known(Callers())
 WAITING = {"callers": Known(Callers(wait=True))}
+MANY_DUE_JOBS = {"queue": Known(QueueView(0, 0, due=(DueWork(0.0, 1000),), takes=10.0))}
 
 
 def native(minimum=0, *conditions, annotations=None, **fields):
@@ -192,6 +193,8 @@ def test_a_gap_in_the_data_restarts_the_idle_time(gap, seconds, minimum):
         "a client": (WAITING, 1),
         "a request at a gateway": ({"traffic": Known(Traffic(transfers=1))}, 1),
         "a queued request": ({"queue": queue(1)}, 1),
+        "due jobs, within the policy's range": (MANY_DUE_JOBS, 1),
+        "a client, and an HPA without a metric": (WAITING | {"hpa": native(0, OWN_ZERO, NO_METRIC)}, 1),
     },
 )
 def test_requests_wait_at_the_hpas_zero_and_end_it(seen, minimum):
@@ -231,6 +234,23 @@ def test_a_zero_that_trimtab_may_not_end_promises_no_wake(live, code):
 def test_a_wake_stays_within_the_hpas_maximum():
     live = hpa(0, 1, idle_min_replicas=0, conditions=(OWN_ZERO,))
     assert written_minimum(tick_at_zero(servers(FLOOR), hpa=live)) == 1
+
+
+def test_a_wake_does_not_lower_the_minimum():
+    plan = tick_at_zero(servers(FLOOR), hpa=native(3, OWN_ZERO))
+    assert (plan.hpa, plan.desired_replicas) == (None, 3)
+
+
+def test_the_time_at_zero_does_not_count_as_idle_after_a_wake():
+    controller = workers(NO_FLOOR)
+    controller.show([], 6, hpa=native(0, OWN_ZERO), **tasks())
+    assert controller.show(bare_workers(1), 4, hpa=native(1), **tasks()).hpa is None
+
+
+def test_trimtabs_own_sleep_ends_as_usual_despite_an_outdated_condition():
+    live = native(1, OWN_ZERO, annotations={ASLEEP: "1970-01-02T00:00:00Z"})
+    plan = tick_at_zero(servers(SLEEPS), hpa=live, **WAITING)
+    assert (plan.scale.after, plan.changes[-1].field) == (1, "replicas")
 
 
 def test_a_minimum_of_zero_that_is_deployed_during_a_sleep_is_raised_before_the_wake():
