@@ -302,6 +302,21 @@ def remove_min_replicas(user):
         user.commit()
 
 
+def remove_the_scale_down_hold(user):
+    """Remove it while the controller is stopped. One that starts again sets it again."""
+
+    def select_policies():
+        return {spec["behavior"]["scaleDown"]["selectPolicy"] for spec in user.hpa_specs().values()}
+
+    user.start_at_peak(minReplicas=2)
+    assert select_policies() == {"Disabled"}
+    with user.no_pod_stops(), user.world.daemon() as daemon:
+        user.type_in(advice.REMOVE_HOLD)
+        assert select_policies() == {"Max"}
+        daemon.tick_until(lambda _: select_policies() == {"Disabled"})
+        user.commit()
+
+
 def stop_setting_replicas(user):
     shares = ("kubectl-ssa", "helm4", HELM_RELEASE)
     section = read_section((ROOT / advice.GITOPS_PAGE).read_text(), "Stop setting replicas")

@@ -4,14 +4,17 @@ No controller runs during a deployment, and the HPA syncs before the minimum is 
 race, as it usually does since Kubernetes 1.37.
 """
 
+import contextlib
 import json
+from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
-from acceptance_world import IDLE, History, run_command
+from acceptance_world import IDLE, QUIET, History, run_command
 from support.eventually import eventually
 from support.objects import hpa, managers, scaled_object
 from test_advice_under_load import edit_policies
-from test_exact_restore import read, report_two_replicas
+from test_exact_restore import read
 from test_gitops_recipes import ALL_TOOLS, ALWAYS_OPEN, IDLE_CORES, PEAK, Site, idle_keda
 from test_restored_hpa import removes, turns_until
 
@@ -23,7 +26,9 @@ from trimtab_controller.hpa_documents.parse import SCALE_DOWN_HOLD
 pytestmark = pytest.mark.usefixtures("hpa_controller")
 
 AT_ONCE = {"scaleDown": {"stabilizationWindowSeconds": 0}}
-HOUR_SECONDS = 3600
+DAY_SECONDS = 86_400
+STEADY_TICK_SECONDS = 900
+WRITE_VERBS = ("apply", "merge", "patch_json")
 
 
 def is_disabled(spec):
@@ -112,7 +117,8 @@ def test_a_deployment_of_a_scaled_object_stops_no_pod(world, helm_program):
         keda.reconcile()
         with world.daemon() as daemon:
             pods = site.raise_to_peak(daemon, after_tick=keda.reconcile)
-            daemon.tick_until(lambda _: (keda.reconcile(), held(site))[1] == set(site.tools))
+            keda.reconcile()
+            assert held(site) == set(site.tools)
         site.deploy(minReplicaCount=1)
         keda.reconcile()
         eventually(lambda: is_limited_by("ScaleDownLimit"))
@@ -129,6 +135,7 @@ def test_a_deployment_of_a_scaled_object_stops_no_pod(world, helm_program):
 def at_peak(world):
     """A daemon that has raised and held the minimum of an HPA whose metrics want a single replica."""
     world.cluster.metrics.set(world.namespace, "*", IDLE_CORES, 2**20)
+    world.exporter.set(QUIET)
     world.deploy(replicas=1)
     world.kubectl("apply", body=hpa(least=1, memory=None))
     world.policy(least=(1, 6), most=None, schedules=[ALWAYS_OPEN])
@@ -137,16 +144,24 @@ def at_peak(world):
         yield daemon
 
 
-def test_steady_load_causes_no_write_for_a_day(world, at_peak):
-    eventually(lambda: world.hpa()["status"].get("currentReplicas") == PEAK)
-    before = [entry for entry in world.hpa()["metadata"]["managedFields"] if entry["manager"] == "trimtab"]
-    del at_peak.logs[:]
-    for _ in range(24):
-        world.clock.advance(HOUR_SECONDS)
-        report = at_peak.app.once(at_peak.app.store.policies)
-        assert not [outcome for outcome in report.outcomes if outcome.actuator == "hpa"]
-    assert not [entry for entry in at_peak.logs if entry["event"] == "scale-down hold"]
-    assert [entry for entry in world.hpa()["metadata"]["managedFields"] if entry["manager"] == "trimtab"] == before
+def test_a_day_of_steady_load_causes_no_write(world, at_peak, monkeypatch):
+    app = at_peak.app
+    observe, last_scrape = app.loop.observer.observe, world.clock.time()
+
+    def observe_the_same_load(policies, at, deadline):  # Prometheus accepts no samples from the future
+        snapshot = observe(policies, last_scrape, deadline)
+        services = {key: replace(service, at=at) for key, service in snapshot.services.items()}
+        return replace(snapshot, at=at, services=services)
+
+    monkeypatch.setattr(type(app.loop.observer), "observe", staticmethod(observe_the_same_load))
+    writes = [Mock(wraps=getattr(app.kube, verb)) for verb in WRITE_VERBS]
+    for verb, write in zip(WRITE_VERBS, writes, strict=True):
+        monkeypatch.setattr(app.kube, verb, write)
+    for _ in range(DAY_SECONDS // STEADY_TICK_SECONDS):
+        world.clock.advance(STEADY_TICK_SECONDS)
+        (decision,) = app.once(app.store.policies).plans
+        assert not decision.level.missing
+    assert [call for write in writes for call in write.call_args_list] == []
     assert is_disabled(world.hpa()["spec"])
 
 
@@ -194,6 +209,13 @@ def with_behavior(body, behavior):
     return body
 
 
+@pytest.fixture
+def stack(world):
+    """Closes what a test enters, before its world ends."""
+    with contextlib.ExitStack() as entered:
+        yield entered
+
+
 def keda_case(body, release, name):
     return pytest.param(body, release, id=f"ScaledObject, {name}", marks=pytest.mark.keda)
 
@@ -211,15 +233,18 @@ def keda_case(body, release, name):
         keda_case(with_behavior(scaled_object(minReplicaCount=2), AT_ONCE), "uninstall", "its own window, uninstall"),
     ],
 )
-def test_the_behavior_is_as_before_once_the_hold_has_ended(world, body, release):
+def test_the_behavior_is_as_before_once_the_hold_has_ended(world, stack, body, release):
     def spec():
         return {field: value for field, value in read(world, body)["spec"].items() if not field.startswith("minRep")}
 
     world.deploy()
     world.kubectl("apply", body=body)
-    report_two_replicas(world, body)
+    is_keda = body["kind"] == "ScaledObject"
+    if is_keda:
+        stack.enter_context(idle_keda(world)).reconcile()
+    eventually(lambda: world.hpa("keda-hpa-web" if is_keda else "web")["status"].get("currentReplicas"))
     before = spec()
-    target = {"kind": "ScaledObject" if body["kind"] == "ScaledObject" else "Deployment", "name": "web"}
+    target = {"kind": "ScaledObject" if is_keda else "Deployment", "name": "web"}
     world.policy("other")
     world.policy(least=(PEAK, PEAK), most=None, scaleTargetRef=target)
     with world.daemon() as daemon:

@@ -55,6 +55,7 @@ PAUSE = Write(HPA_PAGE, "trimtab/paused=true")
 RESUME = Write(HPA_PAGE, "trimtab/paused-")
 END_CONFLICT = Write(HPA_PAGE, "trimtab/policy-")
 FORGET_ORIGINAL = Write(HPA_PAGE, "trimtab/original-")
+REMOVE_HOLD = Write(HPA_PAGE, "selectPolicy")
 PAUSE_TO_PIN = Write(TROUBLESHOOTING_PAGE, "trimtab/paused=true")
 PIN = Write(TROUBLESHOOTING_PAGE, '"minReplicas":4')
 UNPIN = Write(TROUBLESHOOTING_PAGE, '"maxReplicas":10')
@@ -80,6 +81,7 @@ TABLE: dict[str, tuple[Write, ...]] = {
     "end_a_conflict": (RESTORED_EVENT_PAUSE, HOLD_HAND_BACK, END_CONFLICT),
     "follow_the_hold_on_min_replicas": (HOLD_HAND_OVER,),
     "remove_min_replicas": (HAND_OVER,),
+    "remove_the_scale_down_hold": (REMOVE_HOLD,),
     "stop_setting_replicas": (RECORD_MANIFEST, SHARE_REPLICAS),
     "migrate_a_scaled_object": (PIN_KEDA, SET_MINIMUM_ONCE, HAND_OVER_SCALED_OBJECT, UNPIN_KEDA),
     "add_a_scaled_object": (SET_MINIMUM_ONCE,),

@@ -1,4 +1,4 @@
-"""Read an autoscaler's `behavior`, and separate the owner's part from what Trimtab's scale-down hold has added. Pure."""
+"""Read an autoscaler's `behavior`, and separate the owner's part from that of Trimtab's scale-down hold. Pure."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any

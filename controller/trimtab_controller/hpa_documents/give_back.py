@@ -139,7 +139,7 @@ def _scale_down_warning(live: HpaView, minimum: int) -> str:
     return (
         f". Warning: {scaler.min} falls from {live.spec.min_replicas} to {minimum}, "
         f"so the HPA stops up to {at_risk} of "
-        f"the {running} running replicas within 15 s, without stabilisation, unless its own metrics need them. "
+        f"the {running} running replicas at once, without stabilisation, unless its own metrics need them. "
         f"To avoid that, use `trimtab uninstall --keep-bounds`, or see {DOCS}/hpa.md before removing a policy. "
         f"If a manifest sets {scaler.min}, raise it there too. "
         f"To raise it again: {command}"

@@ -1,7 +1,8 @@
 """Decide which bounds to restore after another manager has lowered them. Pure.
 
 The HPA controller enforces its bounds at its next sync, without any stabilization window. A manifest that is applied
-again with its original `minReplicas` therefore stops pods within seconds, unless the bound is restored first.
+again with its original `minReplicas` therefore stops pods, unless the bound is restored first or `scale_down_hold`
+prevents it.
 """
 
 from dataclasses import replace

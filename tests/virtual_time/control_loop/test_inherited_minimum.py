@@ -37,7 +37,8 @@ def test_the_owners_minimum_outlasts_a_raise_and_a_restart_and_is_given_back(wor
     world.run_ticks(4)
     assert original_minimum(world) == OWN_MINIMUM
     operations, _ = restore_patch(parse_autoscaler(world.store.get(HPAS, world.namespace, "chat")))
-    assert operations[1:] == [{"op": "add", "path": "/spec/minReplicas", "value": OWN_MINIMUM}]
+    restored_minimum = {"op": "add", "path": "/spec/minReplicas", "value": OWN_MINIMUM}
+    assert operations[1:] == [restored_minimum, {"op": "remove", "path": "/spec/behavior"}]
 
 
 @pytest.mark.slow

@@ -235,10 +235,7 @@ def manifest_advice(fleet: Sequence[DiscoveredService]) -> list[str]:
         if (autoscaler := service.scaler) and service.workload and autoscaler.low and not autoscaler.owner
         if not service.replicas_conflict
     ]
-    advice = []
-    for kind in (HPA, SCALED_OBJECT):
-        if names := ", ".join(name for scaler, name, is_stated in moved if scaler == kind and is_stated):
-            advice.append(f"The manifest of {kind.word} {names} states {kind.min}.")
+    advice = [f"The manifest of {kind.word} {name} states {kind.min}." for kind, name, is_stated in moved if is_stated]
     if hpas := ", ".join(name for scaler, name, is_stated in moved if scaler == HPA and is_stated is not False):
         advice.append(
             f"Once its policy is in `mode: enforce`, remove minReplicas from the manifest of HPA {hpas}. "
