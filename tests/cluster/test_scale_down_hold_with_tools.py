@@ -210,8 +210,8 @@ def with_behavior(body, behavior):
 
 
 @pytest.fixture
-def stack(world):
-    """Closes what a test enters, before its world ends."""
+def stack():
+    """Closes what a test enters."""
     with contextlib.ExitStack() as entered:
         yield entered
 

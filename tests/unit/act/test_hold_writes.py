@@ -33,6 +33,7 @@ def raw(minimum=4, *, owner="trimtab", is_held=False, marks=(), **metadata):
         body["spec"]["behavior"] = {"scaleDown": {"selectPolicy": "Disabled"}}
     annotations = {name: value for name, value in annotations.items() if value is not None}
     body["metadata"] |= {"namespace": "models", "annotations": annotations, "managedFields": entries, **metadata}
+    body["metadata"]["resourceVersion"] = "1"
     return body
 
 

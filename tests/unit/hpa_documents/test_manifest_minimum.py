@@ -33,6 +33,7 @@ def applier(manager, *fields):
 
 def live(*entries, minimum=1, annotations=None, kind="HorizontalPodAutoscaler"):
     metadata = {"name": "web", "namespace": "models", "annotations": annotations, "managedFields": list(entries)}
+    metadata["resourceVersion"] = "1"
     names = ("minReplicaCount", "maxReplicaCount") if kind == "ScaledObject" else ("minReplicas", "maxReplicas")
     spec = {"scaleTargetRef": {"name": "web"}, names[0]: minimum, names[1]: 10}
     return parse_autoscaler({"kind": kind, "metadata": metadata, "spec": spec})
