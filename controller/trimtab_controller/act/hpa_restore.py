@@ -118,9 +118,7 @@ class Restorer:
         if key in self._stopped or not fence.covers(key):
             return True
         policy = next((p for p in self.policies if steers(p, live)), None)
-        if policy is not None and policy.spec.mode is not Mode.ENFORCE:
-            return self._waker.return_native_zero(policy.key, live, fence, deadline)
-        if policy is not None and policy.key == key:
+        if policy is not None and (policy.key == key or policy.spec.mode is not Mode.ENFORCE):
             return True
         outcomes = self.actor.give_back(live, fence, deadline, renamed=policy is not None)
         for outcome in outcomes:

@@ -1,7 +1,4 @@
-"""Wake the workloads that are at zero because of Trimtab, once no policy in force would wake them.
-
-An HPA with its own `minReplicas: 0` then gets that back, and decides about the next zero itself.
-"""
+"""Wake the workloads that are at zero because of Trimtab, once no policy in force would wake them."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -12,15 +9,14 @@ from trimtab._clock import Clock
 from trimtab._outage_log import Outage
 from trimtab_common.deadline import Deadline
 from trimtab_common.errors import Conflict, Denied, Rejected
-from trimtab_common.kubernetes.client import FIELD_MANAGER, KubeApi, resource_path
+from trimtab_common.kubernetes.client import KubeApi
 from trimtab_common.policy.schema import LoadPolicy, Mode
 from trimtab_common.scaler_kinds import HPA
-from trimtab_controller.act.events import HELD, RELEASED, RESCALED, EventRecorder
+from trimtab_controller.act.events import HELD, RESCALED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter
 from trimtab_controller.act.scale_to_zero import SleepWriter, is_wake_paused
 from trimtab_controller.hpa_documents import own_metric, sleep_marks
-from trimtab_controller.hpa_documents.parse import owners_minimum, policy_of, reference_of
-from trimtab_controller.hpa_documents.write_checks import parse_pause
+from trimtab_controller.hpa_documents.parse import policy_of, reference_of
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.sleep_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
@@ -31,7 +27,6 @@ class Waker:
     """Covers a policy that was switched to `observe` or removed. The restorer decides when to call it."""
 
     def __init__(self, kube: KubeApi, installation: str, log: FilteringBoundLogger, clock: Clock) -> None:
-        self._kube = kube
         self._installation = installation
         self._log = log
         self._clock = clock
@@ -97,28 +92,6 @@ class Waker:
                     self._log.warning("wake failed", policy=key, message=error.message)
                 done = False
         return done
-
-    def return_native_zero(self, policy: str, live: HpaView, fence: Fence, deadline: Deadline) -> bool:
-        """Reset a raised minimum to the HPA's own 0, and return whether nothing is left to do for it."""
-        is_raised = live.has_native_zero and owners_minimum(live) == 0 < live.spec.min_replicas
-        if not is_raised or live.foreign_owner is not None:
-            return True
-        if not fence.valid() or parse_pause(live.paused, self._clock.time()).lowering:
-            return False
-        path = resource_path(HPA.api, HPA.plural, live.namespace, live.name)
-        body = {"metadata": {"resourceVersion": live.resource_version}, "spec": {"minReplicas": 0}}
-        try:
-            self._kube.merge(path, body, query={"fieldManager": FIELD_MANAGER}, deadline=deadline)
-        except Conflict:  # as after a wake, which removes annotations
-            return False
-        except (Denied, Rejected) as error:  # one HPA's refusal must not block the others
-            if self._outages[policy].record_failure(error.message, self._clock.monotonic()):
-                self._log.warning("minimum not reset", policy=policy, message=error.message)
-            return False
-        message = f"HPA {live.name}: minReplicas is back to 0, as policy {policy} only observes"
-        self._log.info("minimum reset", policy=policy, message=message)
-        self._events.record(policy, live, RELEASED, message, deadline)
-        return True
 
     def _abandoned_sleeps(
         self, scalers: Sequence[HpaView], policies: Sequence[LoadPolicy]

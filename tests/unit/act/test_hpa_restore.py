@@ -5,7 +5,7 @@ import structlog
 
 from lab.clock import VirtualClock
 from trimtab_common.deadline import Deadline
-from trimtab_common.errors import Conflict, Denied, NotFound, Unreachable
+from trimtab_common.errors import Denied, NotFound, Unreachable
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.act.hpa_restore import Restorer
 from trimtab_controller.model.fence import Fence
@@ -49,7 +49,6 @@ class Bench:
 
     def __init__(self, *items, first=None, installation="trimtab"):
         self.items, self.asked, self.given = list(items), [], []
-        self.merged, self.refusals = [], []
         self.clock = VirtualClock()
         self.raises, self.result = None, Result.DONE
         first = first or [policy(), policy("other")]
@@ -68,14 +67,6 @@ class Bench:
         if self.raises:
             raise self.raises
         return {"items": [item for item in self.items if item not in keda] if "/models/" in path else []}
-
-    def merge(self, path, body, **_):
-        self.merged.append((path.rpartition("/")[2], body["spec"]))
-        if self.refusals:
-            raise self.refusals.pop()
-
-    def create(self, *_, **__):
-        return {}
 
     def give_back(self, found, fence, deadline, *, renamed):
         del fence, deadline
@@ -184,34 +175,3 @@ def test_failed_restore_is_retried_and_forbidden_namespaces_are_skipped():
     asked = len(bench.asked)
     bench.run(200)
     assert len(bench.asked) == asked + 2
-
-
-def raised(*, original=0, manager="trimtab", paused=None):
-    """Return an adopted HPA whose minimum this manager has raised to 1."""
-    item = live()
-    item["spec"]["minReplicas"] = 1
-    metadata = item["metadata"]
-    metadata["annotations"]["trimtab/original"] = f'{{"minReplicas": {original}, "maxReplicas": 9}}'
-    metadata["annotations"] |= {"trimtab/paused": paused} if paused else {}
-    entry = {"manager": manager, "operation": "Apply", "fieldsV1": {"f:spec": {"f:minReplicas": {}}}}
-    metadata["managedFields"].append(entry)
-    return item
-
-
-@pytest.mark.parametrize(
-    ("item", "mode", "refusals", "writes"),
-    [
-        pytest.param(raised(), "observe", [], 1, id="it only observes"),
-        pytest.param(raised(), "observe", [Conflict("Kubernetes", "changed")], 2, id="again after a conflict"),
-        pytest.param(raised(), "observe", [Denied("Kubernetes", "no")], 2, id="again after a refusal"),
-        pytest.param(raised(), "enforce", [], 0, id="it enforces"),
-        pytest.param(raised(original=1), "observe", [], 0, id="an ordinary HPA"),
-        pytest.param(raised(manager="helm"), "observe", [], 0, id="its owner has raised it"),
-        pytest.param(raised(paused="in"), "observe", [], 0, id="decreases are paused"),
-    ],
-)
-def test_an_hpa_gets_its_own_zero_back_when_its_policy_only_observes(item, mode, refusals, writes):
-    bench = Bench(item, first=[policy(mode=mode)])
-    bench.refusals = list(refusals)
-    assert bench.run(100) == []
-    assert bench.merged == writes * [("web-hpa", {"minReplicas": 0})]
