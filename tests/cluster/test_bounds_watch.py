@@ -12,6 +12,7 @@ from trimtab_controller.act import bounds_watch
 pytestmark = pytest.mark.usefixtures("hpa_controller")
 
 MANIFEST = hpa(least=2, most=12)
+MANIFEST["spec"]["behavior"] = {"scaleDown": {"selectPolicy": "Max"}}  # rules out a hold, so only the watch protects
 PEAK = 6
 
 

@@ -215,15 +215,17 @@ def test_removing_min_replicas_resets_it_only_client_side_and_stops_no_replica(s
 
 
 @pytest.mark.usefixtures("hpa_controller")
-def test_helm_4_needs_force_conflicts_to_roll_back_to_min_replicas_and_then_stops_replicas(site):
+def test_helm_4_needs_force_conflicts_to_roll_back_to_min_replicas_and_then_resets_it(site):
     site.use(["helm4"])
     site.deploy(minReplicas=2)
-    steer(site)
+    pods = steer(site)
     site.deploy()
     with pytest.raises(DeployError, match=r"conflict.*minReplicas"):
         site.tools["helm4"].rollback()
     site.tools["helm4"].rollback("1", "--force-conflicts")
-    eventually(lambda: site.world.ready("helm4") == 2)  # Trimtab is not running: the loss that the recipes prevent
+    assert site.bounds() == {"helm4": (2, 10)}
+    site.await_hpa_sync()
+    site.assert_still_running(pods)  # Trimtab is not running, but its scale-down hold is still there
 
 
 @pytest.mark.usefixtures("hpa_controller")
@@ -238,7 +240,7 @@ def test_ignored_bounds_and_metrics_survive_a_sync(site):
     site.deploy(minReplicas=2, maxReplicas=2, behavior=behavior)
     site.await_hpa_sync()
     for name, spec in site.hpa_specs().items():
-        assert spec.pop("behavior")["scaleUp"]["stabilizationWindowSeconds"] == 30
+        steered[name]["behavior"]["scaleUp"]["stabilizationWindowSeconds"] = 30  # beside the scale-down hold
         assert spec == steered[name]
     site.assert_still_running(pods)
 

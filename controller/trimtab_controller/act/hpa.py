@@ -20,7 +20,6 @@ from trimtab_controller.hpa_documents.parse import (
     INSTALLATION,
     OWN_MAX,
     PAUSED,
-    owns,
     parse_autoscaler,
     policy_of,
     seen_by_policy,
@@ -233,7 +232,7 @@ class HpaWriter:
 
     def _may_set_hold(self, live: HpaView, fleet: Fleet, policy: str) -> bool:
         """Return whether the planned minimum has been written, and the cluster has not recently refused a hold."""
-        is_raised = live.adopted and owns(live, "minReplicas") and live.spec.min_replicas >= fleet.minimum
+        is_raised = live.adopted and live.spec.min_replicas >= fleet.minimum
         return is_raised and self._clock.monotonic() - self._hold_refused_at.get(policy, -inf) >= BACKOFF_SECONDS
 
     def _set_hold(self, live: HpaView, policy: str, scaling: Scaling, deadline: Deadline) -> Written:
