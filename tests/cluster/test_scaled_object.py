@@ -52,6 +52,7 @@ def test_scaled_object_bounds_follow_load_and_are_restored_on_policy_removal(ste
         world.backlog(9)
         ticks(daemon, keda, lambda _: keda.bounds()[0] == 6 and world.ready() >= 6)
         live = keda.live()
+        del live["spec"]["advanced"]  # the scale-down hold
         assert {**live["spec"], "minReplicaCount": 2, "maxReplicaCount": 4} == before
         marks = live["metadata"]["annotations"]
         assert json.loads(marks["trimtab/original"]) == {"minReplicas": 2, "maxReplicas": 4}
@@ -159,6 +160,7 @@ def test_manual_edit_is_respected_and_the_handover_command_is_shown(steered, ked
         ticks(daemon, keda, lambda _: keda.bounds()[0] == 4)
         why, undo = speaks(steered)
         stood = keda.live()["spec"]
+        del stood["advanced"]  # the scale-down hold ends
         for _ in range(4):
             keda.reconcile()
             assert why in holds(daemon.tick())
