@@ -4,6 +4,7 @@ import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +46,8 @@ def to_line(result: Any) -> str:
 
 
 def _to_plain(value: Any) -> Any:
+    if isinstance(value, Enum):
+        return value.name
     if is_dataclass(value):
         return {field.name: _to_plain(getattr(value, field.name)) for field in fields(value)}
     if hasattr(value, "_asdict"):
