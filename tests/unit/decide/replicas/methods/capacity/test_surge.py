@@ -169,6 +169,12 @@ def test_a_latency_that_rises_under_the_same_load_is_no_surge(trouble):
     assert not Fleet().run(minutes=5, rps=10.0, **trouble).surges
 
 
+def test_a_surge_during_a_slowdown_stays_within_its_bound():
+    fleet = Fleet().run(minutes=3, rps=10.0, total_rps=7.0).run(minutes=8, rps=80.0, total_rps=20.0)
+    assert max(surge.replicas for surge in fleet.surges) > 10
+    assert max(fleet.sizes) == 6
+
+
 def test_a_surge_ends_if_its_replicas_are_late_without_being_full():
     fleet = Fleet().run(minutes=6, rps=50.0, total_rps=20.0)
     assert fleet.surges
