@@ -173,6 +173,7 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
         "redis-cli": f"redis-cli -p {redis.port}",
         'Replicas":4': 'Replicas":2',  # only the first two pods have metrics
         '"maxReplicas":10': '"maxReplicas":6',
+        "^(?=kubectl patch .*scale-down-hold)": "! ",  # it refuses to change an HPA without a hold
         "--at 09:00": "--at '1s ago'",
         "http://localhost:9090": prometheus.url,
         "redis://localhost:6379/0": redis.url,

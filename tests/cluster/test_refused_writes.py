@@ -72,6 +72,7 @@ def test_a_sufficient_floor_from_another_manager_stays_and_is_reported_everywher
         daemon.tick_until(lambda _: world.bounds()[0] >= 5)
         words = changes(world)
         stands, begun = world.hpa()["spec"], len(daemon.logs)
+        del stands["behavior"]  # the scale-down hold ends, because the minimum is no longer Trimtab's
         changed = daemon.app.metrics.registry.get_sample_value
         labels = {"policy": world.key(), "kind": "minReplicas"}
         before = changed("trimtab_changes_total", labels)
