@@ -46,8 +46,6 @@ def to_line(result: Any) -> str:
 
 
 def _to_plain(value: Any) -> Any:
-    if isinstance(value, Enum):
-        return value.name
     if is_dataclass(value):
         return {field.name: _to_plain(getattr(value, field.name)) for field in fields(value)}
     if hasattr(value, "_asdict"):
@@ -58,4 +56,5 @@ def _to_plain(value: Any) -> Any:
         return sorted(map(_to_plain, value), key=json.dumps)
     if isinstance(value, Iterable) and not isinstance(value, str):
         return [_to_plain(each) for each in value]
-    return _to_plain(vars(value)) if hasattr(value, "__dict__") else value
+    plain = value.value if isinstance(value, Enum) else value
+    return _to_plain(vars(plain)) if hasattr(plain, "__dict__") else plain
