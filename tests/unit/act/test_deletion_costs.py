@@ -192,3 +192,8 @@ def test_idle_workers_of_a_backlog_go_first_and_missing_reports_lower_no_cost(fl
 def test_workers_get_no_warning_without_the_permission(fleet):
     fleet.errors["a"] = Denied("Kubernetes", "cannot patch pods")
     assert (tick_workers(fleet, ("a",)), fleet.patches, fleet.warnings) == ({}, 1, [])
+
+
+def test_an_idle_worker_that_also_serves_requests_keeps_its_cost_while_the_gateways_are_silent(fleet):
+    fleet.tick()
+    assert fleet.tick(traffic=NotAsked(), **readings(busy_instances=())) == COSTS

@@ -81,6 +81,14 @@ def test_a_first_reading_takes_the_wait_of_the_previous_evaluation_once(seconds,
     assert "from the previous evaluation" in first[1]
 
 
+def test_a_first_reading_names_the_stranded_tasks_of_the_previous_evaluation():
+    controller = watched()
+    controller.tick(bare_workers(), **empty(stranded=3))
+    status, explanation = slo_status(controller.tick(bare_workers(), **readings(prefetched=3)).level)
+    assert status == "unknown"
+    assert "3 tasks were taken by a worker that is gone" in explanation
+
+
 def test_the_assumed_target_is_judged_and_named_as_the_default():
     plan = watched(slo={}).tick(bare_workers(), **waited(90.0, 105.0))
     assert slo_report(plan.level)["explanation"].startswith("oldest wait 90 to 105 s, default target 60 s: violated")

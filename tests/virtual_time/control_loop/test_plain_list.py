@@ -1,7 +1,7 @@
 """The controller reads a plain Redis list that a policy names, and warns of one that it does not."""
 
 import pytest
-from support.backlog_reading import URGENT, heartbeat
+from support.backlog_reading import URGENT, celery_task, heartbeat, prefetch
 from test_bullmq_demand import controller, holds, replicas  # noqa: F401 - a fixture
 
 SLEEPING = {"scaleTargetRef": {"name": "chat"}, "minReplicas": 0, "idleAfter": "15s"}
@@ -38,6 +38,14 @@ def test_a_task_that_only_the_heartbeats_show_prevents_sleep(world, start):
     start()
     run_with_heartbeats(world, 4, running=1)
     assert replicas(world) > 0
+
+
+def test_running_tasks_that_are_acknowledged_late_do_not_wait_in_the_services_queue(world, start):
+    prefetch(world.redis, *(celery_task() for _ in range(4)))
+    app = start().app
+    run_with_heartbeats(world, 2, running=1)
+    service = app.once(app.store.policies).snapshot.services[world.chat]
+    assert (service.backlog.value.running, service.queue.value.depth, service.queue.value.in_list) == (3, 1, 1)
 
 
 def test_the_likely_key_is_logged_once(world, start):

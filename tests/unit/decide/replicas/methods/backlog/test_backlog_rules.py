@@ -82,6 +82,34 @@ def test_without_a_speed_only_tasks_that_stay_and_have_no_pod_add_replicas(view,
     assert replicas_for(view, workers=workers, speed=TaskCount(), waiting_since=900.0) == replicas
 
 
+def test_without_a_speed_prefetched_tasks_add_only_one_replica():
+    view = backlog(0, 9, before=9, still_prefetched=4, waited=15.0)
+    assert replicas_for(view, speed=TaskCount(), waiting_since=900.0) == 5
+
+
+def test_the_tasks_of_stopping_pods_do_not_count_as_slots_of_the_others():
+    view = backlog(9, before=9, still_listed=1, running=12)
+    assert size(view, workers=FOUR._replace(stopping=2)).state.rates.slots == 2.0
+
+
+@pytest.mark.parametrize(("ready_before", "speed"), [(4, 1.0), (2, 0.0)], ids=["the same fleet", "new replicas"])
+def test_a_falling_length_shows_the_speed_of_an_unchanged_fleet(ready_before, speed):
+    sizing = size(BacklogView(40), speed=TaskCount(), waiting=100, sized_at=985.0, ready=ready_before)
+    assert sizing.state.rates.speed.per_second == speed
+
+
+@pytest.mark.parametrize(("waiting_before", "replicas"), [(22, 4), (20, 8)], ids=["it falls", "it stands"])
+def test_without_a_speed_a_length_doubles_the_fleet_unless_it_falls(waiting_before, replicas):
+    state = {"waiting": waiting_before, "sized_at": 985.0, "waiting_since": 900.0}
+    assert replicas_for(BacklogView(20), speed=TaskCount(), **state) == replicas
+
+
+def test_the_wait_behind_a_length_is_its_time_to_drain_and_not_the_age_of_the_backlog():
+    options = {"workers": FOUR._replace(target_seconds=800.0), "waiting": 1000, "sized_at": 985.0, "arriving_rps": 2.0}
+    young, old = (replicas_for(BacklogView(1000), waiting_since=since, **options) for since in (750.0, -9000.0))
+    assert young == old
+
+
 def test_a_pod_that_may_be_loading_covers_one_listed_task():
     view = backlog(3, before=3, still_listed=3, waited=60.0)
     slow = TaskCount(1e4, 1e6)
@@ -125,6 +153,7 @@ LATE = backlog(500, before=500, still_listed=440, waited=60.0)
             WorkerReserve(9, 11800.0),
         ),
         "no task is late": (replace(LATE, oldest_wait_seconds=15.0), {"arriving_rps": 9.0}, WorkerReserve()),
+        "the tick is long, but no task has stayed": (backlog(5, before=5, waited=45.0), {}, WorkerReserve()),
         "replicas do not help": (
             LATE,
             {"growth": GrowthState(4, useful_replicas=3), "reserve": WorkerReserve(9, 5000.0)},

@@ -60,6 +60,7 @@ class Service(Trimtab):
 
 
 SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": 100}
+OWN_SIGNALS = {name: {"query": "sum by ($by) (tasks{$selector})"} for name in ("rate", "latency", "inFlight")}
 INSTANCES = {"selector": {"service": "m"}, "endpoint": "http://{pod_ip}:80"}
 
 
@@ -196,6 +197,7 @@ def test_a_policy_with_no_better_measure_grows_and_shrinks_by_its_backlog(sectio
     {
         "the flow is known": ({}, None, True),
         "only the length is": ({"is_length_only": True}, None, False),
+        "they also get requests": ({}, {"signals": OWN_SIGNALS, "instances": INSTANCES, "routing": {}}, False),
         "they are a server's": (
             {},
             {"signals": {"preset": "fastapi"}, "instances": {"selector": {"service": "m"}}},
