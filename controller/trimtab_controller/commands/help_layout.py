@@ -8,7 +8,7 @@ EXAMPLES = {
     "serve": "http://gpu1:8000 http://gpu2:8000 --slo latency=5s",
     "compare": "http://gpu1:8000 http://gpu2:8000",
     "gateway": "--namespace models --envoy-dir /run/trimtab",
-    "init": "--prometheus-url http://localhost:9090",
+    "init": "--enforce chat --slo ttft=1s --replicas 2-6 --image IMAGE",
     "run": "--policies fleet --dry-run",
     "plan": "--policies fleet",
     "status": "--policies fleet --watch",

@@ -1,8 +1,7 @@
-"""`trimtab init`: discover model servers and write an observe-only policy for each. Writes only to its folder."""
+"""`trimtab init`: discover model servers, and write their policies and an installation. Writes only to its folder."""
 
 import json
 import os
-import shlex
 import sys
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -11,7 +10,6 @@ from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab._project import DOCS
@@ -19,27 +17,33 @@ from trimtab_common.deadline import Deadline
 from trimtab_common.errors import ConfigError, DependencyError
 from trimtab_common.kubernetes.client import KubeApi
 from trimtab_common.policy.load import load_paths
-from trimtab_common.settings import Settings, Url, flag_name
+from trimtab_common.settings import Settings
 from trimtab_common.terminal import print_safe
 from trimtab_controller.commands.init import (
+    addresses,
     discovery,
     gateway,
     gpu_workloads,
     hpa_metrics,
     manifest_copy,
+    next_steps,
     operators,
     other_jobs,
     scaled_object,
     templates,
     workers,
 )
+from trimtab_controller.commands.init.choice_flags import NO_FLAGS, ChoiceFlags, Choices
+from trimtab_controller.commands.init.choices import assign_choices
 from trimtab_controller.commands.init.discovery import DiscoveredService, namespace_of
-from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
+from trimtab_controller.commands.init.installation import Installation, check_installation, plan_installation
+from trimtab_controller.commands.init.naming import assign_names, file_name
+from trimtab_controller.commands.init.policy_update import update_policy
 from trimtab_controller.commands.init.pools import link_pools
+from trimtab_controller.commands.init.repeated_warnings import merge_repeated
 from trimtab_controller.commands.table import table
 from trimtab_controller.observe.kubernetes.cluster_inventory import (
     ClusterInventory,
-    ServicePort,
     find_gpu_namespaces,
     read_cluster,
 )
@@ -48,7 +52,6 @@ from trimtab_controller.observe.prometheus.response import Labels, QueryResult
 from trimtab_controller.observe.prometheus.retry import Retrier
 
 DISCOVERY_TIMEOUT_SECONDS = 60.0
-LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 
 class Search(Enum):
@@ -71,6 +74,7 @@ def init(
     with_scaled_objects: bool = False,
     with_prometheus: bool = True,
     task_workers: workers.TaskWorkers | None = None,
+    flags: ChoiceFlags = NO_FLAGS,
 ) -> int:
     """Discover model servers, print them, and write their policies into `folder`. Return 1 if none is found, else 0.
 
@@ -81,78 +85,100 @@ def init(
         with_scaled_objects: also write a ScaledObject for each service without an autoscaler.
         with_prometheus: if false, look only for GPU workloads.
         task_workers: write a policy for these instead of searching.
+        flags: the user's choices, which are also written into existing policies.
 
     Raises:
-        TrimtabError: Prometheus is unavailable, or the folder cannot be written.
+        TrimtabError: Prometheus is unavailable, a choice is invalid or missing, or the folder cannot be written.
     """
     cluster, fleet, problems = _find_services(settings, only, task_workers, with_prometheus=with_prometheus)
     problems += hpa_metrics.check_readable(fleet, cluster)
     cluster_known = bool(cluster.ports) and not cluster.refused
+    try:
+        fleet = assign_choices(fleet, flags, cluster_known=cluster_known) if fleet else []
+    except ConfigError:
+        _warn(problems)  # they may say why a named service was left out
+        raise
     files = {file_name(service): templates.render_policy(service, cluster_known=cluster_known) for service in fleet}
-    url = _in_cluster_url("Prometheus", settings.prometheus_url, cluster.prometheus(), [])
-    objects = scaled_object.render_files(fleet, url, problems) if with_scaled_objects else {}
-    rows = [_summary_row(service) for service in fleet]
     installed = not overwrite and (folder / templates.KUSTOMIZATION).exists()
     has_cluster = bool(cluster.ports) or task_workers is not None
-    gateway_url = None if has_cluster or installed else gateway.LOCAL_URL
-    problems += _ask_for_rabbitmq_url(fleet, is_installed=installed)
+    installation = Installation(gateway_url=None if has_cluster or installed else gateway.LOCAL_URL)
     if fleet and has_cluster and not installed:
-        namespace_counts = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(
-            ["default"]
-        )
-        urls = _installation_urls(settings, cluster, fleet, namespace_counts, problems)
-        policies = sorted({*files, *(path.name for path in folder.glob("*.yaml"))} - {templates.KUSTOMIZATION})
-        served = [service.namespace for service in fleet if service.backlog is None]
-        files |= templates.render_installation(
-            policies,
-            manifest_copy.relative_manifests(folder),
-            namespace_counts,
-            urls,
-            image,
-            gateway_namespaces=served,
-            with_rabbitmq=_uses_broker(fleet, "rabbitmq"),
-        )
-        gateway_url = gateway.in_cluster_url(templates.home_namespace(namespace_counts)) if served else None
-    files |= objects
+        installation = plan_installation(settings, folder, cluster, fleet, problems, image=image)
+    elif installed:
+        problems += check_installation(folder, fleet, image)
+    files |= installation.files
+    if with_scaled_objects:
+        needs_prometheus = any(service.has_metrics for service in fleet)
+        url = addresses.choose_prometheus(settings, cluster, fleet, []) if needs_prometheus else ""
+        files |= scaled_object.render_files(fleet, url, problems)
+    new, kept = _write_folder(folder, files, fleet, problems, overwrite=overwrite)
+    copies = _copy_manifests(folder, problems, overwrite=overwrite) if fleet else []
+    problems += _check_folder(folder, fleet, kept)
+    can_install = installed or bool(installation.files)
+    steps = [next_steps.format_plan_command(folder, given)] if fleet else []
+    if fleet and can_install:
+        steps = next_steps.list_install_commands(folder, fleet, given, installation.preparation)
+    rows = [_summary_row(service) for service in fleet]
+    advice = templates.manifest_advice(fleet)
+    routes = gateway.list_routes(fleet)
+    if as_json:
+        written = [str(folder / name) for name in (*new, *copies)]
+        document = {"services": rows, "files": written, "problems": problems, "advice": advice, "next_steps": steps}
+        routing = {"url": installation.gateway_url, "routes": [asdict(route) for route in routes]}
+        print_safe(json.dumps({**document, "gateway": routing}, indent=2, ensure_ascii=False))
+    elif rows:
+        print_safe(table([name.replace("_", " ").upper() for name in rows[0]], [[*row.values()] for row in rows]))
+    _warn(problems)
+    if fleet and not as_json:
+        copied = f", copied Trimtab's manifests into {folder / manifest_copy.COPY_FOLDER}" if copies else ""
+        print_safe(f"\nWrote {len(new)} of {len(files)} files into {folder}{copied}, and changed nothing else.")
+        lines = [installation.summary, _describe_modes(fleet, kept), *advice]
+        lines.append(f"\n{gateway.format_routes(routes, installation.gateway_url)}" if task_workers is None else "")
+        lines.append("\nNext steps:" if can_install else "\nTo see what Trimtab would do:")
+        lines += [f"  {step}" for step in steps]
+        if installation.gateway_url == gateway.LOCAL_URL:
+            lines.append(gateway.format_local_steps(fleet, given))
+        print_safe("\n".join(filter(None, lines)))
+    return 0 if fleet else 1
+
+
+def _warn(problems: Sequence[str]) -> None:
+    for problem in merge_repeated(problems):
+        print_safe(f"trimtab: {problem}", sys.stderr)
+
+
+def _describe_modes(fleet: Sequence[DiscoveredService], kept: Collection[str]) -> str:
+    """Say which services Trimtab will act on; empty if this run has set no mode."""
+    if enforced := [service.policy_key for service in fleet if service.choices.is_enforced]:
+        return f"Trimtab will act on {', '.join(enforced)}."
+    if any(file_name(service) in kept for service in fleet):
+        return ""
+    return "Trimtab will only observe. To have it act on a service, run init again with --enforce=NAME."
+
+
+def _write_folder(
+    folder: Path, files: Mapping[str, str], fleet: Sequence[DiscoveredService], problems: list[str], *, overwrite: bool
+) -> tuple[list[str], set[str]]:
+    """Write the new files, and the choices into existing policies. Return the names of those written and kept."""
     existing = {name for name in files if os.path.lexists(folder / name)}
     kept = set[str]() if overwrite else existing
     new = {name: text for name, text in files.items() if name not in kept}
-    if existing:
+    updated = {
+        name: update_policy(folder / name, files[name], service.choices)
+        for service in fleet
+        if (name := file_name(service)) in kept and service.choices != Choices()
+    }
+    if others := existing - updated.keys():
         action = "overwritten" if overwrite else "kept as they are"
-        problems.append(f"{action}: {', '.join(str(folder / name) for name in sorted(existing))}")
-    if installed and new:
+        problems.append(f"{action}: {', '.join(str(folder / name) for name in sorted(others))}")
+    if new and not overwrite and (folder / templates.KUSTOMIZATION).exists():
         problems.append(
             f"to install the new ones too, add them to `files` in {folder / templates.KUSTOMIZATION}: "
             f"{', '.join(new)}. "
             f"A new namespace also needs RBAC permissions, and a --namespace flag for the gateway: {DOCS}/install.md"
         )
-    _write_files(folder, new)
-    copies = _copy_manifests(folder, problems, overwrite=overwrite) if fleet else []
-    problems += _check_folder(folder, fleet, kept)
-    advice = templates.manifest_advice(fleet)
-    routes = gateway.list_routes(fleet)
-    if as_json:
-        written = [str(folder / name) for name in (*new, *copies)]
-        document = {"services": rows, "files": written, "problems": problems}
-        routing = {"url": gateway_url, "routes": [asdict(route) for route in routes]}
-        print_safe(json.dumps({**document, "advice": advice, "gateway": routing}, indent=2, ensure_ascii=False))
-    elif rows:
-        print_safe(table([name.replace("_", " ").upper() for name in rows[0]], [[*row.values()] for row in rows]))
-    for problem in problems:
-        print_safe(f"trimtab: {problem}", sys.stderr)
-    if fleet and not as_json:
-        copied = f", copied Trimtab's manifests into {folder / manifest_copy.COPY_FOLDER}" if copies else ""
-        print_safe(
-            f"\nWrote {len(new)} of {len(files)} files into {folder}{copied}, and changed nothing else. "
-            "To see what Trimtab would do:"
-        )
-        steps = _format_next_steps(folder, given, task_workers, can_install=templates.KUSTOMIZATION in files)
-        print_safe("\n".join([steps, *advice]))
-        if gateway_url == gateway.LOCAL_URL:
-            print_safe(gateway.format_local_steps(fleet, given))
-        if task_workers is None:
-            print_safe(f"\n{gateway.format_routes(routes, gateway_url)}")
-    return 0 if fleet else 1
+    _write_files(folder, new | updated)
+    return [*new, *updated], kept
 
 
 def _find_services(
@@ -163,44 +189,6 @@ def _find_services(
         return workers.find_service(settings, task_workers, Deadline.after(DISCOVERY_TIMEOUT_SECONDS))
     search = Search.BOTH if with_prometheus else Search.GPU_WORKLOADS
     return discover_fleet(settings, only, SYSTEM_CLOCK.time(), None, search)
-
-
-def _uses_broker(fleet: Sequence[DiscoveredService], broker: str) -> bool:
-    """Return whether a service's workers take their tasks from this kind of broker."""
-    return any(service.backlog is not None and service.backlog.broker == broker for service in fleet)
-
-
-def _ask_for_rabbitmq_url(fleet: Sequence[DiscoveredService], *, is_installed: bool) -> list[str]:
-    """Say how the controller gets the URL of the management API, whose password `init` must not write."""
-    if not _uses_broker(fleet, "rabbitmq"):
-        return []
-    need = "the controller needs the URL of RabbitMQ's management API, with a user that has the tag `monitoring`"
-    if is_installed:
-        return [f"{need}, in {templates.RABBITMQ_URL_FILE}; see {DOCS}/scale-workers.md#mount-a-url-with-a-password"]
-    return [f"{need}. Store it: {templates.rabbitmq_secret_command(fleet[0].namespace)}"]
-
-
-def _installation_urls(
-    settings: Settings,
-    cluster: ClusterInventory,
-    fleet: Sequence[DiscoveredService],
-    namespaces: Counter[str],
-    problems: list[str],
-) -> dict[str, str]:
-    """Return the variables with Prometheus' URL if a service needs it, and Redis' if there is one."""
-    urls = {}
-    if any(service.has_metrics for service in fleet):
-        ports = cluster.prometheus()
-        urls["TRIMTAB_PROMETHEUS_URL"] = _in_cluster_url("Prometheus", settings.prometheus_url, ports, problems)
-    # A Redis elsewhere may belong to another application. Trimtab's own needs its component, which has the password.
-    redis = [port for port in cluster.redis() if port.namespace in namespaces and port.service != "trimtab-redis"]
-    has_broker = _uses_broker(fleet, "redis")  # a new Redis would not have their tasks
-    if redis or has_broker or urlsplit(settings.redis_url).hostname not in LOCAL_HOSTS:
-        urls[templates.REDIS_URL] = _in_cluster_url("Redis", settings.redis_url, redis, problems)
-    else:
-        command = templates.redis_secret_command(templates.home_namespace(namespaces))
-        problems.append(f"no Redis of yours was found, so the installation runs one. Create its password: {command}")
-    return urls
 
 
 def _copy_manifests(folder: Path, problems: list[str], *, overwrite: bool) -> list[str]:
@@ -244,25 +232,6 @@ def _check_folder(folder: Path, fleet: Sequence[DiscoveredService], kept: set[st
                 "and run init again"
             )
     return problems
-
-
-def _format_next_steps(
-    folder: Path, given: Mapping[str, Any], task_workers: workers.TaskWorkers | None, *, can_install: bool
-) -> str:
-    """Format the commands that plan and install. A broker's address may work only in the controller's pod."""
-    flags = [f"{flag_name(name)}={value}" for name, value in given.items() if value is not None]
-    plan = shlex.join(["trimtab", "plan", f"--policies={folder}", *flags])
-    apply = shlex.join(["kubectl", "apply", "-k", str(folder)])
-    if not can_install:
-        return f"  {plan}"
-    if task_workers is None:
-        return f"  {plan}\nTo install it in observe mode:\n  {apply}"
-    kubectl = f"kubectl -n {task_workers.namespace}"
-    return (
-        f"  {apply}  # in observe mode\n"
-        f"  {kubectl} rollout status deploy/trimtab\n"
-        f"  {kubectl} exec deploy/trimtab -- trimtab plan"
-    )
 
 
 def discover_fleet(
@@ -373,15 +342,11 @@ def _raise_if_prometheus_is_expected(
     error: DependencyError, settings: Settings, kube: KubeApi | None, search: Search
 ) -> None:
     """Raise Prometheus' error unless there seems to be none, or servers with metrics would get policies without."""
-    if kube is None:
+    if kube is None or search is Search.PROMETHEUS:
         raise error
     ports = read_cluster(kube, (), Deadline.after(DISCOVERY_TIMEOUT_SECONDS)).prometheus()
-    hints = [f"To reach it: kubectl port-forward -n {p.namespace} svc/{p.service} 9090:{p.port} &" for p in ports[:1]]
-    message = ". ".join([error.message, *hints])
-    if search is Search.PROMETHEUS:
-        raise type(error)(error.system, message) from error
     if ports or settings.prometheus_url != Settings().prometheus_url:
-        raise type(error)(error.system, f"{message} (to do without it, pass --no-prometheus)") from error
+        raise type(error)(error.system, f"{error.message} (to do without it, pass --no-prometheus)") from error
 
 
 def _of_this_cluster(
@@ -407,7 +372,9 @@ def _summary_row(service: DiscoveredService) -> dict[str, Any]:
     scaler = service.scaler
     action = "publish endpoint weights"
     is_managed = scaler and scaler.low and not scaler.owner and not service.replicas_conflict
-    if is_managed:
+    if bounds := service.choices.replicas:
+        action += f", scale from {bounds.low} to {bounds.high} replicas"
+    elif is_managed:
         action += ", raise minReplicas when load needs it"
     return {
         "service": f"{service.namespace}/{service.name}",
@@ -420,22 +387,6 @@ def _summary_row(service: DiscoveredService) -> dict[str, Any]:
         or None,
         "trimtab_would": action if service.backlog is None else "scale the workers for their backlog",
     }
-
-
-def _in_cluster_url(system: str, url: Url, ports: Sequence[ServicePort], problems: list[str]) -> str:
-    """Replace a localhost URL with the address of the first matching Service, so that it works from a pod.
-
-    Other URLs are returned unchanged. If there is no such Service, a warning is added to `problems`.
-    """
-    parts = urlsplit(url)
-    if parts.hostname not in LOCAL_HOSTS:
-        return url
-    if not ports:
-        problems.append(
-            f"no Service of {system} was found: in {templates.KUSTOMIZATION}, write its URL in place of {url}"
-        )
-        return url
-    return parts._replace(netloc=f"{ports[0].service}.{ports[0].namespace}:{ports[0].port}").geturl()
 
 
 def _write_files(folder: Path, files: Mapping[str, str]) -> None:

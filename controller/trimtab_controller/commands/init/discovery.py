@@ -16,6 +16,7 @@ from trimtab_common.policy.presets import Preset, load_preset, preset_names
 from trimtab_common.policy.roles import ROLE_SERIES_LABEL, Role
 from trimtab_common.policy.signals import fill_placeholders
 from trimtab_common.signals import Signal
+from trimtab_controller.commands.init.choice_flags import Choices
 from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo, ClusterInventory, PodPorts, Workload
 from trimtab_controller.observe.prometheus.promql import MODEL_LABEL, matcher, matchers
 from trimtab_controller.observe.prometheus.response import Labels, QueryResult
@@ -117,6 +118,7 @@ class DiscoveredService(NamedTuple):
         replicas: its workload's replica count, or else the number of its scraped pods; None if it is unknown.
         is_port_assumed: whether nothing has shown the port in `endpoint`.
         backlog: the queues from which its pods take tasks, if they serve no requests.
+        choices: what the user's flags set in its policy.
     """
 
     namespace: str
@@ -138,6 +140,12 @@ class DiscoveredService(NamedTuple):
     replicas: int | None = None
     is_port_assumed: bool = False
     backlog: Backlog | None = None
+    choices: Choices = Choices()
+
+    @property
+    def policy_key(self) -> str:
+        """The `namespace/name` of its policy."""
+        return f"{self.namespace}/{self.name}"
 
     @property
     def has_metrics(self) -> bool:

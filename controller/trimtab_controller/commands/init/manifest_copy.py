@@ -39,15 +39,15 @@ def read_manifests() -> dict[str, str]:
 
 def uses_copy(kustomization: Path) -> bool:
     """Return whether an existing kustomization refers to the copy."""
-    return f"{COPY_FOLDER}/manifests/" in (_read_text(kustomization) or "")
+    return f"{COPY_FOLDER}/manifests/" in (read_text(kustomization) or "")
 
 
 def is_current(folder: Path) -> bool:
     """Return whether the copy in a policy folder has this release's manifests."""
-    return all(_read_text(folder / name) == text for name, text in read_manifests().items())
+    return all(read_text(folder / name) == text for name, text in read_manifests().items())
 
 
-def _read_text(path: Path) -> str | None:
+def read_text(path: Path) -> str | None:
     """Return a file's text, or None if it cannot be read."""
     try:
         return path.read_text("utf-8", errors="replace")

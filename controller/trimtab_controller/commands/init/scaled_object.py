@@ -6,6 +6,7 @@ from trimtab._project import DOCS
 from trimtab_common.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_common.scaler_kinds import SCALED_OBJECT
 from trimtab_controller.commands.init import templates
+from trimtab_controller.commands.init.choice_flags import ReplicaBounds
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import file_name
 from trimtab_controller.hpa_documents.triggers import movable_target
@@ -34,8 +35,7 @@ def render_files(fleet: Iterable[DiscoveredService], prometheus: str, problems: 
             problems.append(f"{service.namespace}/{service.name}: no ScaledObject is written: {why}")
             continue
         workload = (service.workload or ("", ""))[1]
-        replicas = service.instances
-        autoscaler = AutoscalerInfo(SCALED_OBJECT, workload, replicas, templates.MAX_REPLICAS_FACTOR * replicas)
+        autoscaler = AutoscalerInfo(SCALED_OBJECT, workload, *_choose_bounds(service))
         with_autoscaler = service._replace(scalers=(autoscaler,))
         texts[f"{FOLDER}/{name}"] = _render_scaled_object(service, prometheus)
         texts[name] = (
@@ -43,6 +43,12 @@ def render_files(fleet: Iterable[DiscoveredService], prometheus: str, problems: 
             f"{{between: {TARGET_REQUESTS_RANGE}}}  # range for the target of in-flight requests per replica\n"
         )
     return texts
+
+
+def _choose_bounds(service: DiscoveredService) -> ReplicaBounds:
+    """Return the bounds that the user chose, or else those that start at the running replicas."""
+    replicas = service.instances
+    return service.choices.replicas or ReplicaBounds(replicas, templates.MAX_REPLICAS_FACTOR * replicas)
 
 
 def _skip_reason(service: DiscoveredService) -> str:
@@ -65,6 +71,7 @@ def _skip_reason(service: DiscoveredService) -> str:
 def _render_scaled_object(service: DiscoveredService, prometheus: str) -> str:
     """Render the YAML of a service's ScaledObject, with a Prometheus trigger on running requests."""
     kind, name = service.workload or ("", "")
+    bounds = _choose_bounds(service)
     return f"""\
 # Written by `trimtab init --scaled-object`, for KEDA: look at the numbers, then kubectl apply -f this file.
 # Applying it again resets what Trimtab has moved. To deploy it regularly, see {DOCS}/gitops.md#scaledobject.
@@ -73,8 +80,8 @@ kind: ScaledObject
 metadata: {{name: {templates.scalar(name)}, namespace: {templates.scalar(service.namespace)}}}
 spec:
   scaleTargetRef: {{apiVersion: {DEFAULT_API_VERSIONS[kind]}, kind: {kind}, name: {templates.scalar(name)}}}
-  minReplicaCount: {service.instances}  # as many as run now; Trimtab raises it when load needs it
-  maxReplicaCount: {templates.MAX_REPLICAS_FACTOR * service.instances}  # set as many as you have GPUs for
+  minReplicaCount: {bounds.low}  # Trimtab raises it when load needs it
+  maxReplicaCount: {bounds.high}  # set as many as you have GPUs for
   triggers:
     - type: prometheus
       metadata:

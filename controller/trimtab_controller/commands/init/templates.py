@@ -14,11 +14,12 @@ from trimtab_common.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_common.scaler_kinds import HPA, SCALED_OBJECT
 from trimtab_common.signals import Signal
 from trimtab_common.terminal import printable
+from trimtab_controller.commands.init.choice_flags import LATENCY_TARGETS, ReplicaBounds, merge_slo
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.gateway import in_cluster_url, namespace_flags
 from trimtab_controller.commands.init.slo import suggest_slo
 from trimtab_controller.hpa_documents.manifest import find_manifest
-from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo
+from trimtab_controller.observe.kubernetes.cluster_inventory import AutoscalerInfo, Workload
 from trimtab_controller.observe.prometheus.scrape_detection import round_scrape_interval
 
 KUSTOMIZATION = "kustomization.yaml"
@@ -71,34 +72,36 @@ def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> 
         sections = _render_with_metrics(service) if service.has_metrics else _render_without_metrics(service)
         sections += "" if service.target.preset.llm else SLOTS_HINT
         sections += _render_scaling(service, cluster_known=cluster_known)
+    mode = "enforce" if service.choices.is_enforced else "observe"
     policy = f"""\
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
 apiVersion: trimtab/v1
 kind: LoadPolicy
 metadata: {{name: {scalar(service.name)}, namespace: {scalar(service.namespace)}}}
 spec:
-  mode: observe  # observe changes nothing, enforce acts
+  mode: {mode}  # observe changes nothing, enforce acts
 {sections}"""
     return escape_substitutions(policy)
 
 
 def _render_workers(service: DiscoveredService, backlog: Backlog) -> str:
     """Render the sections for task workers. Scaling is all that Trimtab does for them, so it is turned on."""
+    slo = merge_slo({"latency": duration_text(TASK_SECONDS)}, service.choices.slo)
     sections = f"""\
   backlog: {_render_backlog(backlog)}
-  slo: {{latency: {duration_text(TASK_SECONDS)}}}  # how long a task may wait
+  slo: {_render_fields(slo)}  # how long a task may wait
 """
     if service.scaler is not None or service.workload is None:
         return sections + _render_scaling(service, cluster_known=True)
-    kind, name = service.workload
     longest_task = ", which must exceed the longest task" if backlog.why_running_tasks_are_hidden else ""
-    return f"""{sections}\
-  scaling:  # Trimtab creates an HPA
-    scaleTargetRef: {{kind: {kind}, name: {scalar(name)}}}
-    minReplicas: 1
-    maxReplicas: {MAX_REPLICAS_FACTOR * (service.instances or 1)}  # set as many as you have room for
+    return f"""{sections}{_render_new_hpa(service, service.workload, service.instances or 1)}\
     # idleAfter: 30m  # with minReplicas: 0, stop every worker after this idle time{longest_task}
 """
+
+
+def _render_fields(fields: Mapping[str, str]) -> str:
+    """Render validated fields of an SLO as a mapping on one line."""
+    return "{" + ", ".join(f"{name}: {' '.join(value.split())}" for name, value in fields.items()) + "}"
 
 
 def _render_backlog(backlog: Backlog) -> str:
@@ -111,12 +114,13 @@ def _render_backlog(backlog: Backlog) -> str:
 
 def _render_without_metrics(service: DiscoveredService) -> str:
     """Render the sections up to `scaling` for servers whose durations and slots nothing has measured yet."""
+    slo = f"slo: {_render_fields(service.choices.slo)}" if service.choices.slo else SLO_HINT
     return f"""\
   instances:
     selector: {{service: {quote(service.target.selector["service"])}}}  # the Service that selects its pods
     endpoint: "{service.endpoint}"  # where the gateway reaches a pod
   routing: {{}}  # it has no known metrics, so only requests through the gateway count as load
-  {SLO_HINT}
+  {slo}
   # admission: {{}}  # refuse requests that wait too long; needs slo or concurrency
   # jobs: {{}}  # accept jobs over HTTP; needs components/gateway-jobs
 """
@@ -175,34 +179,53 @@ def _render_models_hint(service: DiscoveredService) -> str:
 def _render_slo(service: DiscoveredService) -> str:
     """Render a policy's `slo` section, or a YAML comment that explains why it has none."""
     targets, basis = suggest_slo(service)
-    if not targets and Signal.LATENCY in service.target.preset.queries:
+    suggested = {str(signal): duration_text(seconds) for signal, seconds in targets.items()}
+    if fields := merge_slo(suggested, service.choices.slo):
+        comment = "" if service.choices.slo.keys() & LATENCY_TARGETS else f"  # {basis}: set your own target"
+        return f"slo: {_render_fields(fields)}{comment}"
+    if Signal.LATENCY in service.target.preset.queries:
         return f"{SLO_HINT}; {basis}"
-    if not targets:  # a target that cannot be measured counts as missing data, which blocks every decrease
-        return f"# no `slo`: {basis}"
-    fields = ", ".join(f"{signal}: {duration_text(seconds)}" for signal, seconds in targets.items())
-    return f"slo: {{{fields}}}  # {basis}: set your own target"
+    return f"# no `slo`: {basis}"  # a target that cannot be measured counts as missing data, which blocks scale-in
 
 
-def _render_scaling(service: DiscoveredService, *, cluster_known: bool) -> str:
-    """Render a policy's `scaling` section, or a YAML comment that explains why it has none."""
+def explain_no_scaling(service: DiscoveredService, *, cluster_known: bool) -> str:
+    """Return why a service's policy can have no `scaling` section; empty if it can."""
     autoscaler = service.scaler
     if len(service.scalers) > 1:
         names = " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers)
-        return f"  # no `scaling`: its instances are scaled by {names}, and a policy can manage only one\n"
+        return f"its instances are scaled by {names}, and a policy can manage only one"
     if service.replicas_conflict:
-        return f"  # no `scaling`: {' '.join(printable(service.replicas_conflict).split())}\n"
-    if not cluster_known and autoscaler is None:
-        return "  # no `scaling`: the autoscalers could not be read from Kubernetes\n"
-    if autoscaler is None or service.workload is None:
-        return _render_scaling_example(service)
-    if autoscaler.owner:
-        return f"  # no `scaling`: {autoscaler.scaler.word} {autoscaler.name} belongs to {autoscaler.owner}\n"
+        return " ".join(printable(service.replicas_conflict).split())
+    if not cluster_known and autoscaler is None and service.backlog is None:
+        return "the autoscalers could not be read from Kubernetes"
+    if service.workload is None:
+        return "its instances do not belong to one workload in Kubernetes"
+    if autoscaler is not None:
+        return f"{autoscaler.scaler.word} {autoscaler.name} belongs to {autoscaler.owner}" if autoscaler.owner else ""
+    kind, name = service.workload
+    is_scalable = kind in DEFAULT_API_VERSIONS
+    return "" if is_scalable else f"{printable(kind)} {scalar(name)} is not a kind of workload that is known to scale"
+
+
+def _render_scaling(service: DiscoveredService, *, cluster_known: bool) -> str:
+    """Render a policy's `scaling` section, or a YAML comment that offers one or explains why it has none."""
+    reason = explain_no_scaling(service, cluster_known=cluster_known)
+    if reason or service.workload is None:
+        return f"  # no `scaling`: {reason}\n"
+    autoscaler = service.scaler
+    bounds = service.choices.replicas
+    if autoscaler is None and bounds is None:
+        return _render_scaling_example(service.workload, service.replicas or 1)
+    if autoscaler is None:
+        return _render_new_hpa(service, service.workload, service.replicas or 1)
     kind, name = service.workload if autoscaler.scaler == HPA else (autoscaler.scaler.kind, autoscaler.name)
     api = "" if kind in DEFAULT_API_VERSIONS else f"apiVersion: {autoscaler.api}, "
     text = (
         f"  scaling:\n    scaleTargetRef: {{{api}kind: {kind}, name: {scalar(name)}}}  # scaled by "
         f"{autoscaler.scaler.word} {autoscaler.name}\n"
     )
+    if bounds is not None:
+        return text + _render_bounds(bounds)
     if autoscaler.low:
         text += (
             f"    minReplicas: {autoscaler.low}  # as it is now; raised when load needs it, "
@@ -211,14 +234,27 @@ def _render_scaling(service: DiscoveredService, *, cluster_known: bool) -> str:
     return text
 
 
-def _render_scaling_example(service: DiscoveredService) -> str:
-    """Render a commented-out `scaling` section for a workload without an autoscaler, or else why it can have none."""
-    if service.workload is None:
-        return "  # no `scaling`: its instances do not belong to one workload in Kubernetes\n"
-    kind, name = service.workload
-    if kind not in DEFAULT_API_VERSIONS:
-        return f"  # no `scaling`: {printable(kind)} {scalar(name)} is not a kind of workload that is known to scale\n"
-    replicas = service.replicas or 1
+def _render_bounds(bounds: ReplicaBounds) -> str:
+    """Render chosen bounds. A minimum of 0 is left to the autoscaler, which then wakes the workload itself."""
+    minimum = f"    minReplicas: {bounds.low}  # raised when load needs it\n" if bounds.low else ""
+    return f"{minimum}    maxReplicas: {bounds.high}\n"
+
+
+def _render_new_hpa(service: DiscoveredService, workload: Workload, replicas: int) -> str:
+    """Render `scaling` for a workload without an autoscaler. Unless one is chosen, the minimum is its `replicas`."""
+    kind, name = workload
+    text = f"  scaling:  # Trimtab creates an HPA\n    scaleTargetRef: {{kind: {kind}, name: {scalar(name)}}}\n"
+    if service.choices.replicas is not None:
+        return text + _render_bounds(service.choices.replicas)
+    return f"""{text}\
+    minReplicas: {replicas}  # as many as run now; lower it to save replicas at low load
+    maxReplicas: {MAX_REPLICAS_FACTOR * replicas}  # set as many as you have room for
+"""
+
+
+def _render_scaling_example(workload: Workload, replicas: int) -> str:
+    """Render a commented-out `scaling` section for a workload without an autoscaler."""
+    kind, name = workload
     return f"""\
   # scaling:  # no autoscaler was found; uncomment these four lines, and Trimtab creates an HPA
   #   scaleTargetRef: {{kind: {kind}, name: {scalar(name)}}}  # the workload that runs its pods
@@ -282,9 +318,7 @@ def render_installation(
     """
     home = home_namespace(namespaces)
     others = [name for name, _ in namespaces.most_common() if name != home]
-    name, _, tag = image.rpartition(":")
-    name, tag = (image, "latest") if not name or "/" in tag else (name, tag)  # a registry may have a port
-    images = f'images: [{{ name: trimtab, newName: "{name}", newTag: "{tag}" }}]\n' if image else ""
+    images = render_image(image) if image else ""
     files = {
         KUSTOMIZATION: f"""\
 # Written by `trimtab init`: Trimtab in namespace {home}, with the policies beside this file.
@@ -336,6 +370,13 @@ patches:
     patch: '[{{"op": "replace", "path": "/subjects/0/namespace", "value": "{home}"}}]'
 """
     return files
+
+
+def render_image(image: str) -> str:
+    """Render the line of a kustomization that sets Trimtab's image."""
+    name, _, tag = image.rpartition(":")
+    name, tag = (image, "latest") if not name or "/" in tag else (name, tag)  # a registry may have a port
+    return f"images: [{{ name: trimtab, newName: {quote(name)}, newTag: {quote(tag)} }}]\n"
 
 
 def _render_env(variables: Mapping[str, str]) -> str:

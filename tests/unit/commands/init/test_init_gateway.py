@@ -65,7 +65,7 @@ def test_the_gateway_serves_all_namespaces_with_the_controllers_redis_and_the_co
 
 
 def test_init_prints_the_url_and_how_to_select_each_service(run_init):
-    sentence, _, *rows = run_init().splitlines()[-5:]
+    sentence, _, *rows = run_init().partition("\n\nNext steps")[0].splitlines()[-5:]
     assert "http://trimtab-gateway.models " in sentence
     assert "`mode: enforce`" in sentence
     assert [" ".join(row.split()) for row in rows] == [

@@ -49,7 +49,7 @@ def run_init(tmp_path, monkeypatch, capsys):
         monkeypatch.setattr(command.other_jobs, "explain_other_jobs", lambda *_arguments: {})
         monkeypatch.setattr(command.discovery, "group_into_services", lambda targets, *_: ([], ["seen"] * len(targets)))
         options |= {"only": (), "image": "", "overwrite": False, "as_json": False}
-        return command.init(settings or Settings(), Path("fleet"), {}, **options), capsys.readouterr().err
+        return command.init(settings or Settings(), Path("fleet"), {}, **options), "".join(capsys.readouterr())
 
     return run
 
@@ -82,7 +82,8 @@ def test_a_gpu_workload_gets_a_policy_and_an_installation_that_needs_nothing_els
 def test_init_says_why_it_leaves_out_a_gpu_workload(run_init, pods, services, why):
     code, errors = run_init(pods, services)
     assert code == 1
-    assert why in errors.partition("models/draw has GPUs but no known metrics, and is left out")[2]
+    assert why in errors.partition(" has GPUs but no known metrics, and is left out")[2]
+    assert "models/draw" in errors
 
 
 @pytest.mark.parametrize("labels", [{"namespace": "models", "pod": "draw-0"}, {"instance": "10.0.0.1:80"}], ids=str)

@@ -81,11 +81,10 @@ def run_guides_init(heading):
 def test_the_guides_command_writes_the_guides_policy_and_a_controller_without_a_gateway(capsys):
     run_guides_init("Install the controller")
     shown = guides_yaml("Enforce the policy")
-    shown["spec"]["scaling"]["maxReplicas"] = 6
     assert yaml.safe_load(Path("fleet/tasks.workers.yaml").read_text()) == shown
     assert controller_variables() == {"TRIMTAB_REDIS_URL": "redis://broker.tasks:6379/0"}
     output = capsys.readouterr().out
-    assert "kubectl -n tasks exec deploy/trimtab -- trimtab plan" in output
+    assert output.endswith("  kubectl apply -k fleet\n  trimtab status\n  trimtab explain workers\n")
     assert "gateway" not in output + Path("fleet/kustomization.yaml").read_text()
 
 
@@ -125,6 +124,18 @@ def test_workers_under_keda_get_a_policy_for_their_scaled_object(kube, minimum):
     assert cli.main(["init", *CELERY]) == 0
     target = written_spec().scaling.scaleTargetRef
     assert (target.kind, target.name) == ("ScaledObject", "mine")
+
+
+def test_enforced_workers_keep_their_running_replicas_as_the_minimum():
+    cli.main(["init", *CELERY, "--enforce=workers"])
+    assert (written_spec().mode, written_spec().scaling.minReplicas) == ("enforce", 3)
+
+
+def test_the_guides_second_command_enforces_the_numbers_of_its_first():
+    run_guides_init("Install the controller")
+    run_guides_init("Enforce the policy")
+    spec = written_spec()
+    assert (spec.mode, spec.scaling.minReplicas, spec.scaling.maxReplicas) == ("enforce", 1, 20)
 
 
 def test_an_existing_hpa_keeps_its_minimum(kube):
@@ -170,6 +181,7 @@ def test_a_search_that_finds_nothing_names_the_flag_for_workers(capsys):
         ("--workers=workers --queue=a", 2, "--queue needs --broker=rabbitmq"),
         ("--workers=workers --rq=a --broker=rabbitmq", 2, "--rq needs --broker=redis"),
         ("--workers=workers --celery=a --broker=amqp://a:b@c", 2, "must be redis or rabbitmq; it takes no URL\n"),
+        ("-n tasks --workers=workers --rq=a --slo=ttft=1s", 2, "set how long a task may wait, as in latency=10s"),
         ("-n a -n b --workers=workers --celery=a", 2, "only its --namespace"),
         ("--workers=workers --celery=a --scaled-object", 2, "does not apply to --workers"),
     ],
@@ -224,9 +236,9 @@ def test_the_guides_secrets_are_those_that_an_installation_for_rabbitmq_needs(ku
     (component,) = kustomization()["components"]
     assert Path("fleet", component, "redis.yaml").exists()
     secrets = [each for each in find_commands(guides_section("Use RabbitMQ")) if "create secret" in each]
-    warnings = capsys.readouterr().err
+    steps = capsys.readouterr().out
     assert len(secrets) == 2
-    assert all(each in warnings and each in Path("fleet/kustomization.yaml").read_text() for each in secrets)
+    assert all(each in steps and each in Path("fleet/kustomization.yaml").read_text() for each in secrets)
 
 
 def test_an_existing_redis_keeps_the_state_of_workers_on_rabbitmq():
