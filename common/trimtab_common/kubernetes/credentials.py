@@ -1,9 +1,11 @@
 """Kubernetes credentials with time limits, because a credential plugin or an OIDC provider may hang."""
 
+import os
 import sys
 import threading
 from concurrent.futures import Future
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from trimtab_common.deadline import BackgroundCall, Deadline
@@ -83,10 +85,8 @@ def load_kubeconfig(path: str, configuration: Any, request_timeout_seconds: floa
     Raises:
         ConfigError: there is no kubeconfig, or its credential plugin did not finish in time.
     """
-    from kubernetes import config  # noqa: PLC0415 - half a second and 35 MB that `validate` must not pay
-
-    library: Any = config  # without types in one of the supported versions
-    merged = library.kube_config.KubeConfigMerger(path or library.kube_config.KUBE_CONFIG_DEFAULT_LOCATION).config
+    library = _import_config()
+    merged = _merge_kubeconfigs(path)
     if merged is None:
         raise ConfigError("no kubeconfig there")
     seconds = _plugin_timeout_seconds(request_timeout_seconds)
@@ -109,6 +109,31 @@ def load_kubeconfig(path: str, configuration: Any, request_timeout_seconds: floa
         )
     loading.result(deadline)
     return True
+
+
+def has_kubeconfig(path: str) -> bool:
+    """Return whether a file exists at `path`, or at the default location if that is empty."""
+    paths = path or _import_config().kube_config.KUBE_CONFIG_DEFAULT_LOCATION
+    return any(Path(each).expanduser().is_file() for each in paths.split(os.pathsep))
+
+
+def current_context(path: str) -> str:
+    """Return the name of a kubeconfig's current context; empty if there is no kubeconfig."""
+    merged = _merge_kubeconfigs(path)
+    return "" if merged is None else str(merged.value.get("current-context") or "")
+
+
+def _merge_kubeconfigs(path: str) -> Any:
+    """Return the merged files at `path`, or at the default location if that is empty; None if there are none."""
+    kube_config = _import_config().kube_config
+    return kube_config.KubeConfigMerger(path or kube_config.KUBE_CONFIG_DEFAULT_LOCATION).config
+
+
+def _import_config() -> Any:
+    """Return the module `kubernetes.config`, which has no types in one of the supported versions."""
+    from kubernetes import config  # noqa: PLC0415 - half a second and 35 MB that `validate` must not pay
+
+    return config
 
 
 def _plugin_timeout_seconds(request_timeout_seconds: float) -> float:

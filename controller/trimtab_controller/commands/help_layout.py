@@ -11,7 +11,7 @@ EXAMPLES = {
     "init": "--enforce chat --slo ttft=1s --replicas 2-6 --image IMAGE",
     "run": "--policies fleet --dry-run",
     "plan": "--policies fleet",
-    "status": "--policies fleet --watch",
+    "status": "--watch",
     "explain": "models/chat --at '10m ago'",
     "queue": "--queue http_jobs",
     "replay": "--policies fleet",

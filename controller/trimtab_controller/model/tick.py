@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Actuator, Hold, Plan
+from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
 
@@ -51,6 +52,13 @@ class TickReport:
         if self.bugs or self.snapshot.problems or any(o.result is Result.FAILED for o in self.outcomes):
             return "failed"
         return "held" if any(plan.holds for plan in self.plans) else "ok"
+
+    def problems_by_policy(self) -> dict[str, tuple[Problem, ...]]:
+        """Return each policy's problems: those of whole systems, and its own."""
+        by_owner: dict[str, list[Problem]] = defaultdict(list)
+        for problem in self.snapshot.problems:
+            by_owner[problem.policy].append(problem)
+        return {key: (*by_owner[""], *by_owner[key]) for key in self.snapshot.services}
 
     def parts(self) -> Iterator[PolicyTick]:
         """Yield each policy's plan, snapshot and outcomes."""

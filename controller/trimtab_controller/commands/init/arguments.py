@@ -1,6 +1,7 @@
 """The options of `trimtab init`."""
 
 import argparse
+from contextlib import nullcontext
 from dataclasses import fields
 from pathlib import Path
 
@@ -52,6 +53,7 @@ def add_init_command(commands: argparse._SubParsersAction[argparse.ArgumentParse
 def _init(arguments: argparse.Namespace) -> int:
     """Handle `trimtab init`: discover model servers and write a policy for each."""
     from trimtab_common.policy.default_folder import INIT_FOLDER
+    from trimtab_controller.commands.cluster.prometheus import reach_prometheus
     from trimtab_controller.commands.init.choice_flags import parse_choice_flags
     from trimtab_controller.commands.init.command import init
     from trimtab_controller.commands.init.workers import parse_flags
@@ -66,16 +68,20 @@ def _init(arguments: argparse.Namespace) -> int:
     task_workers = parse_flags(arguments.workers, arguments.namespace, queues, arguments.broker)
     if task_workers is not None and arguments.scaled_object:
         raise ConfigError("--scaled-object does not apply to --workers, for which Trimtab creates an HPA")
-    return init(
-        settings,
-        Path(arguments.folder or arguments.policies or INIT_FOLDER),
-        given,
-        only=arguments.namespace,
-        image=arguments.image,
-        overwrite=arguments.overwrite,
-        as_json=arguments.output == "json",
-        with_scaled_objects=arguments.scaled_object,
-        with_prometheus=not arguments.no_prometheus,
-        task_workers=task_workers,
-        flags=flags,
-    )
+    uses_prometheus = task_workers is None and not arguments.no_prometheus
+    with (
+        reach_prometheus(settings, given, arguments.namespace) if uses_prometheus else nullcontext(settings) as reached
+    ):
+        return init(
+            reached,
+            Path(arguments.folder or arguments.policies or INIT_FOLDER),
+            given,
+            only=arguments.namespace,
+            image=arguments.image,
+            overwrite=arguments.overwrite,
+            as_json=arguments.output == "json",
+            with_scaled_objects=arguments.scaled_object,
+            with_prometheus=not arguments.no_prometheus,
+            task_workers=task_workers,
+            flags=flags,
+        )

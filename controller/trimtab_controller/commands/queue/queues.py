@@ -1,9 +1,9 @@
 """Finds the Redis and the queues that `trimtab queue` was asked about."""
 
 import argparse
-import os
 import re
 import sys
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -21,7 +21,7 @@ from trimtab_common.policy.files import has_policy_files
 from trimtab_common.policy.load import load_paths
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_common.redis_connection import build_topology
-from trimtab_common.settings import Settings, Url, env_var_name
+from trimtab_common.settings import Settings, Url, is_stated
 from trimtab_common.state_dir import SOCKET_NAME, default_state_dir, private_redis_url
 from trimtab_common.terminal import print_safe
 from trimtab_controller.clients.redis import connect, redis_errors
@@ -40,40 +40,55 @@ class QueueName(NamedTuple):
     queue: str
 
 
+class Selection(NamedTuple):
+    """Which queues are meant.
+
+    Args:
+        policy: only this policy's, by its key or name.
+        queue: only those with this name.
+        declared: the policies that are known, which name their queues.
+        only_declared: leave out the queues of other policies.
+    """
+
+    policy: str | None
+    queue: str | None
+    declared: Sequence[LoadPolicy] = ()
+    only_declared: bool = False
+
+
+def open_queues(arguments: argparse.Namespace, closing: ExitStack) -> Queues:
+    """Return the queues that the command line selects, in the Redis that it names."""
+    settings = Settings.load(vars(arguments))
+    if (state_dir := find_state_dir(arguments)) is not None:
+        settings = replace(settings, redis_url=Url(private_redis_url(state_dir)))
+        return Queues(settings, Selection(arguments.policy, arguments.queue), closing)
+    is_folder_given = is_stated(vars(arguments), "policies")
+    declared = _read_policy_files(settings, is_folder_given=is_folder_given)
+    only_declared = is_folder_given and not arguments.policy
+    return Queues(settings, Selection(arguments.policy, arguments.queue, declared, only_declared), closing)
+
+
 class Queues:
     """The selected queues. `closing` closes their connections."""
 
-    def __init__(self, arguments: argparse.Namespace, closing: ExitStack) -> None:
-        self._policy: str | None = arguments.policy
-        self._queue: str | None = arguments.queue
-        self.settings = Settings.load(vars(arguments))
-        state_dir = _find_state_dir(arguments)
-        if state_dir is not None:
-            self.settings = replace(self.settings, redis_url=Url(private_redis_url(state_dir)))
-        self._only_declared = state_dir is None and not self._policy and _is_given(arguments, "policies")
-        self._declared_policies: dict[str, LoadPolicy] = {}
+    def __init__(self, settings: Settings, selection: Selection, closing: ExitStack) -> None:
+        self.settings = settings
+        self._policy = selection.policy
+        self._queue = selection.queue
+        self._only_declared = selection.only_declared
+        self._declared_policies = {policy.key: policy for policy in selection.declared}
+        self._declared = {
+            QueueName(policy.key, policy.spec.concurrency.queue)
+            for policy in selection.declared
+            if policy.spec.concurrency
+        }
         self._used: set[QueueName] = set()
-        self._declared = set() if state_dir else self._read_policy_files(_is_given(arguments, "policies"))
         self._closing = closing
         self._topology = build_topology(self.settings, text=False)
         self.redis = connect(self.settings)
         closing.callback(self.redis.close)
         self._opened: dict[QueueName, RequestQueue] = {}
         self._home_by_policy: dict[str, str] = {}
-
-    def _read_policy_files(self, is_folder_given: bool) -> set[QueueName]:
-        """Return the queues that the policy files declare. Only a folder that the user has named must be valid."""
-        folder = Path(self.settings.policies if is_folder_given else choose_policy_folder().folder)
-        if not is_folder_given and not has_policy_files(folder):
-            return set()
-        loaded = load_paths([folder])
-        if is_folder_given and loaded.faults and not loaded.policies:
-            raise PolicyError(loaded.faults)
-        for fault in loaded.faults:
-            print_safe(f"trimtab: {fault}", sys.stderr)
-        policies = [item.policy for item in loaded.policies]
-        self._declared_policies = {policy.key: policy for policy in policies}
-        return {QueueName(policy.key, policy.spec.concurrency.queue) for policy in policies if policy.spec.concurrency}
 
     def find(self) -> list[QueueName]:
         """Return the selected queues that exist in Redis. If none does, return those that the policy files declare."""
@@ -182,15 +197,23 @@ class Queues:
             return count_ended(self.redis, name.policy) if name.queue == JOBS_QUEUE else {}
 
 
-def _is_given(arguments: argparse.Namespace, setting: str) -> bool:
-    """Return whether a flag or an environment variable sets a setting."""
-    return getattr(arguments, setting) is not None or env_var_name(setting) in os.environ
+def _read_policy_files(settings: Settings, *, is_folder_given: bool) -> list[LoadPolicy]:
+    """Return the policies in the policy folder. Only a folder that the user has named must be valid."""
+    folder = Path(settings.policies if is_folder_given else choose_policy_folder().folder)
+    if not is_folder_given and not has_policy_files(folder):
+        return []
+    loaded = load_paths([folder])
+    if is_folder_given and loaded.faults and not loaded.policies:
+        raise PolicyError(loaded.faults)
+    for fault in loaded.faults:
+        print_safe(f"trimtab: {fault}", sys.stderr)
+    return [item.policy for item in loaded.policies]
 
 
-def _find_state_dir(arguments: argparse.Namespace) -> Path | None:
+def find_state_dir(arguments: argparse.Namespace) -> Path | None:
     """Return the folder of the private Redis to use: the given one, or the default one if no Redis is configured."""
     if arguments.state_dir is None:
-        is_running = not _is_given(arguments, "redis_url") and (default_state_dir() / SOCKET_NAME).exists()
+        is_running = not is_stated(vars(arguments), "redis_url") and (default_state_dir() / SOCKET_NAME).exists()
         return default_state_dir() if is_running else None
     if arguments.redis_url is not None:
         raise ConfigError("give either --state-dir or --redis-url")

@@ -47,8 +47,9 @@ def replay_journal(
             "replay needs a journal: --journal DIR (TRIMTAB_JOURNAL), where the controller records decisions"
         )
     folder = Path(settings.journal)
-    key = resolve_policy_key(settings, folder, policy)
-    current_policy = next((p for p in PolicyStore(Path(settings.policies)).load().policies if p.key == key), None)
+    store = PolicyStore(Path(settings.policies))
+    key = resolve_policy_key(store.refresh(), folder, policy)
+    current_policy = next((p for p in store.load().policies if p.key == key), None)
     if current_policy is None:
         raise ConfigError(f"{key}: the journal knows it, the folder {settings.policies} has no such policy")
     start_time = 0.0 if since is None else parse_time(since, now or SYSTEM_CLOCK.now().astimezone(), flag="--since")

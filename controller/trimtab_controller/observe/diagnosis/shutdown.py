@@ -1,6 +1,7 @@
 """Read how the pods of model servers shut down, and describe the settings that will cut requests."""
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil
@@ -48,8 +49,9 @@ def read_shutdown_warnings(
     services: Mapping[str, ServiceSnapshot],
     deadline: Deadline,
 ) -> list[str]:
-    """Return a warning for each fault in how a policy's workloads shut down, judged by their newest pods."""
+    """Return one warning for each fault in how the policies' workloads shut down, judged by their newest pods."""
     warnings: list[str] = []
+    workloads_by_fault = defaultdict[str, list[tuple[str, str]]](list)
     pods: dict[str, Mapping[str, Raw]] = {}
     for policy in policies:
         roster = rosters.get(policy.key)
@@ -66,9 +68,17 @@ def read_shutdown_warnings(
         newest = {pod.workload: pod.name for pod in sorted(roster.pods, key=lambda pod: pod.created_at or 0.0)}
         for workload, name in sorted(newest.items()):
             if spec := pods[namespace].get(name, {}).get("spec"):
-                faults = describe_faults(policy, parse_shutdown(spec, policy), longest_seconds)
-                warnings += [f"{policy.key}: warning: {workload} {fault} ({MANUAL})" for fault in faults]
-    return warnings
+                for fault in describe_faults(policy, parse_shutdown(spec, policy), longest_seconds):
+                    workloads_by_fault[fault].append((policy.key, workload))
+    return warnings + [_format_warning(fault, workloads) for fault, workloads in workloads_by_fault.items()]
+
+
+def _format_warning(fault: str, workloads: Sequence[tuple[str, str]]) -> str:
+    """Format a fault once for all the workloads that have it, which are given with their policies' keys."""
+    keys = dict.fromkeys(key for key, _ in workloads)
+    names = ", ".join(name for _, name in workloads)
+    subject = names if len(workloads) == 1 else f"each of {names}"
+    return f"{', '.join(keys)}: warning: {subject} {fault} ({MANUAL})"
 
 
 def parse_shutdown(pod_spec: Raw, policy: LoadPolicy) -> Shutdown:
