@@ -1,6 +1,7 @@
 """Detection of SLO violations that recur at the same time of day, and of the schedule that would cover them."""
 
 from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
 from datetime import UTC, date, datetime
 from math import ceil, isnan
 from typing import Any
@@ -47,12 +48,29 @@ def schedule_for_recurring_violations(
     schedule: dict[str, Any] = {"name": f"peak-{_clock_time(window[0]).replace(':', '')}"}
     if _has_weekend(observed_days[window[0]]) and not _has_weekend(violated_days[window[0]]):
         schedule["days"] = list(WEEKDAYS[:WORKDAYS])
+    needed = {slot: max(1, ceil(load / capacity_rps)) for slot, load in peak_load.items()}
+    replicas = min(max_replicas, max(needed.get(slot, 1) for slot in window))
     return schedule | {
         "from": _clock_time(window[0]),
-        "to": _clock_time(window[-1] + 1),
+        "to": _clock_time(_last_slot_of_peak(window, needed, replicas) + 1),
         "timezone": "UTC",
-        "minReplicas": min(max_replicas, max(1, ceil(max(peak_load[slot] for slot in window) / capacity_rps))),
+        "minReplicas": replicas,
     }
+
+
+def _last_slot_of_peak(window: Sequence[int], needed: Mapping[int, int], replicas: int) -> int:
+    """Extend a window for as long as the load needs its replicas, and return the last slot.
+
+    Violations occur when a peak begins. A schedule that ended during the peak would let the controller remove replicas
+    that are needed, and only postpone the violations.
+    """
+    last = window[-1]
+    for _ in range(SLOTS_PER_DAY - len(window) - 1):
+        following = (last + 1) % SLOTS_PER_DAY
+        if needed.get(following, 0) < replicas:
+            break
+        last = following
+    return last
 
 
 def _day_and_slot(history: Timeline, minute: int) -> tuple[date, int]:

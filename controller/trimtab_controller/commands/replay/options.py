@@ -36,3 +36,8 @@ class ReplayOptions:
     write: bool = False
     html: str | None = None
     as_json: bool = False
+
+    @property
+    def has_suggestions(self) -> bool:
+        """Whether changes to the policies are tried."""
+        return self.suggest or self.write

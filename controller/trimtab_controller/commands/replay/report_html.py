@@ -23,11 +23,13 @@ from trimtab_controller.commands.replay.tables import (
 )
 
 
-def render_page(services: Iterable[str], summary: Table | None = None) -> str:
+def render_page(services: Iterable[str], summary: Table | None = None, footnotes: Iterable[str] = ()) -> str:
     """Wrap the summary and the services' sections, from `render_service`, in a complete page with inline styles."""
     dashboard_css = read_page_file("trimtab_controller.report", "page.css").decode()
     style = dashboard_css + _read_template_file("report.css")
-    page = _load_template("page.html").generate(style=style, summary=summary, services=list(services))
+    page = _load_template("page.html").generate(
+        style=style, summary=summary, footnotes=list(footnotes), services=list(services)
+    )
     return page.decode()
 
 

@@ -34,12 +34,19 @@ GENERATED_WITH_SLO_FILE = "(generated, with --slo)"
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The policies to backtest by key, the origin of their SLOs, and their histories, which load lazily."""
+    """The policies to backtest by key, the origin of their SLOs, and their histories, which load lazily.
+
+    Args:
+        known: the keys of all services that could have been chosen.
+        namespaces: those to which the choice was restricted; empty for all.
+    """
 
     policies: Mapping[str, LoadedPolicy]
     slo_sources: Mapping[str, SloSource]
     histories: Iterable[BacktestInput]
     store: HistoryFile
+    known: Collection[str]
+    namespaces: Sequence[str]
 
 
 def select(settings: Settings, names: Sequence[str], options: ReplayOptions, now: datetime) -> Selection:
@@ -62,16 +69,14 @@ def select(settings: Settings, names: Sequence[str], options: ReplayOptions, now
     keys = _select_keys(_keys_in_namespaces(known, namespaces), names)
     slo_sources = {key: _slo_source(known[key], objectives) for key in keys}
     policies = {key: _with_given_slo(known[key], objectives) for key in keys}
-    if not is_offline:
-        return Selection(
-            policies, slo_sources, fetch_histories(settings, policies.values(), store, begins, ends), store
-        )
-    _reject_other_quantiles(policies, store)
-    since = begins if options.since else 0
-    until = ends if options.until else sys.maxsize
-    return Selection(
-        policies, slo_sources, store.recalled([one.policy for one in policies.values()], since, until), store
-    )
+    if is_offline:
+        _reject_other_quantiles(policies, store)
+        since = begins if options.since else 0
+        until = ends if options.until else sys.maxsize
+        histories = store.recalled([one.policy for one in policies.values()], since, until)
+    else:
+        histories = fetch_histories(settings, policies.values(), store, begins, ends)
+    return Selection(policies, slo_sources, histories, store, known.keys(), namespaces)
 
 
 def _reject_conflicting_options(options: ReplayOptions) -> None:

@@ -85,7 +85,9 @@ def test_an_unexpected_error_in_one_backtest_does_not_stop_the_others(save):
     ragged = MetricHistory(policy.key, OVERLOADED.begins, {**OVERLOADED.columns, Column.SERVING: [2.0]})
     services = [workers.BacktestInput(policy, ragged), workers.BacktestInput(policy, OVERLOADED)]
     options = workers.ReportOptions(slo_sources={policy.key: SloSource.POLICY})
-    (broken, no_report), (_, report) = workers.backtest_all(services, options, many=False)
+    results = []
+    workers.backtest_all(services, options, lambda *result: results.append(result))
+    (broken, no_report), (_, report) = results
     assert no_report is None
     assert "the backtest failed" in broken.problems[0]
     assert report.summary.actual_violation_minutes == sum(load > 8.0 for load in LOADS)
