@@ -32,7 +32,7 @@ spec:
             - { name: TRIMTAB_PROMETHEUS_URL, value: "http://prometheus-operated.monitoring:9090" }
             - { name: TRIMTAB_REDIS_URL, value: "redis://redis:6379/0" }
             - { name: TRIMTAB_LOG_FORMAT, value: json }
-            - { name: TRIMTAB_JOURNAL, value: /var/lib/trimtab/journal } # kubectl exec deploy/trimtab -- trimtab explain POLICY
+            - { name: TRIMTAB_JOURNAL, value: /var/lib/trimtab/journal } # for `trimtab explain`
             - name: TRIMTAB_IDENTITY
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - name: TRIMTAB_LEASE_NAMESPACE

@@ -266,8 +266,8 @@ def test_a_patch_still_replaces_the_pickers_arguments(helm):
 
 
 def test_the_documented_kustomize_patch_gives_the_same_gateway_as_the_chart(helm, kustomize):
-    page = (ROOT / "docs" / "install.md").read_text()
-    patches = yaml.safe_load(re.search(r"```yaml\n(  - \{target:.*?)```", page, re.DOTALL)[1])
+    overlay = (ROOT / "manifests/overlays/single-namespace/kustomization.yaml").read_text()
+    patches = yaml.safe_load(re.search(r"^#(  - \{target:.*)", overlay, re.MULTILINE)[1])
     gateway = {"enabled": True, "namespaces": ["models"]}
     chart = objects(helm("template", "trimtab", CHART, policies=POLICIES, gateway=gateway))
     assert chart == objects(kustomize(components=["../components/gateway"], patches=patches))

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 from acceptance_world import ROOT, TIMEOUTS
-from support.daemon import Daemon, environment, trimtab
+from support.daemon import Daemon, environment
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.exporters import Exporters
 from support.objects import Paths, deployment, hpa, objects, scaled_object
@@ -128,10 +128,8 @@ def fleet(scaling_cluster, namespace, tmp_path):
 
 
 INSTALL = "docs/install.md"
-QUICK_START = ("Generate the policies", "Install the controller and the gateway", "Enforce a policy", "Send a request")
-OUTCOME = "Read the ranking and the HPA"
+QUICK_START = ("Quick start", "Enforce a policy")
 UPGRADE = "Upgrade and roll back"
-OTHER_INSTALLS = ("Install with Helm", "Install without `init`")
 OF_THEIR_OWN = {INSTALL, "docs/quickstart-vllm.zh.md", "docs/queue-protocol.md"}
 OF_THEIR_OWN |= {"docs/replay.md"}  # this Prometheus has no past
 OF_THEIR_OWN |= {"docs/gitops.md"}  # test_gitops_recipes.py
@@ -146,7 +144,7 @@ OF_THEIR_OWN |= {"docs/results.md"}  # benchmarks, which take minutes
 
 
 def test_no_section_of_the_installation_page_has_untested_commands():
-    tested = commands(INSTALL, *QUICK_START, OUTCOME, *OTHER_INSTALLS, "Components", UPGRADE, "Uninstall")
+    tested = commands(INSTALL, *QUICK_START, "Install with Helm", "Components", UPGRADE, "Uninstall")
     assert sorted(tested) == sorted(commands(INSTALL))
 
 
@@ -167,7 +165,8 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
     before = objects(api, namespace)
     here = {
         "models": namespace,
-        "model-service": "llm",
+        "model-service|chat": "llm",
+        "=IMAGE": "=registry/trimtab:1",
         "kubectl exec .* -- ": "",  # no container runs: see Node
         "/var/lib/trimtab": str(tmp_path),
         "redis-cli": f"redis-cli -p {redis.port}",
@@ -180,41 +179,37 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
     }
     urls = {"TRIMTAB_PROMETHEUS_URL": prometheus.url, "TRIMTAB_REDIS_URL": redis.url}
     person = Person(scaling_cluster, tmp_path / "clone", here, **urls)
-    init, plan, install, controller_ready, enforce, again, status, gateway_ready = commands(INSTALL, *QUICK_START)
-    table = person.types(init)
+    _replay, init, install, status, explain, *enforce_later = commands(INSTALL, *QUICK_START)  # there is no past
+    table = person.types("trimtab init --image=IMAGE")
     assert f"{namespace}/llm    vllm      2          HPA llm, 2 to 6" in table
     assert f"{namespace}/embed  fastapi   2          ScaledObject embed, 1 to 4" in table
-    assert plan in table
-    assert install in table
+    assert table.endswith(f"  {install}\n  {status}\n  trimtab explain embed\n")
     assert f"The gateway at http://trimtab-gateway.{namespace} " in table
     assert f"remove minReplicas from the manifest of HPA {namespace}/llm." in table
     assert f"minReplicaCount of ScaledObject {namespace}/embed," in table
-    assert person.types(plan).count("none -> 0.5") == 2 * len(SERVERS)
+    assert person.types("trimtab plan").count("none -> 0.5") == 2 * len(SERVERS)
     assert objects(api, namespace) == before
     person.types(install)
-    person.types(controller_ready)
+    person.types("kubectl -n models rollout status deploy/trimtab")
     addresses = {inside: f"127.0.0.1:{server.port}" for inside, server in fleet.items()}
     node = Node(scaling_cluster, namespace, tmp_path, addresses)
     with node.daemon, redis.client() as client:
         node.daemon.await_ticks(1)
         assert {key.rpartition(":")[2] for key in client.scan_iter("*")} <= {"state", namespace}
-        person.types(enforce)
-        person.types(again)
+        for command in (init, install, *enforce_later):
+            person.types(command)
         node.mount()
         eventually(lambda: client.exists(Keys(f"{namespace}/llm").ranking))
         assert "http://" in person.types(status)
-        person.types(gateway_ready)
+        assert "weight" in person.types(explain, **node.environ).lower()
         (person.folder / "requests.jsonl").write_text('{"duration_ms": 1}\n')  # no gateway runs to write it
         client.hset(Keys(f"{namespace}/llm").queue("http_jobs").counters, "arrivals", 1)  # or to use a queue
         for page in sorted({str(page.relative_to(ROOT)) for page in PAGES} - OF_THEIR_OWN):
             for command in commands(page):
-                inside = command.startswith("kubectl exec ")  # with the settings of the pod
+                inside = command.startswith(("kubectl exec ", "trimtab explain "))  # with the settings of the pod
                 person.types(command, **(node.environ if inside else {}))
         path = f"{Paths(namespace).hpas}/llm"
         eventually(lambda: api.get(path)["metadata"]["annotations"].get("trimtab/policy") == f"{namespace}/llm")
-        ranking, autoscaler = map(person.types, commands(INSTALL, OUTCOME))
-        assert ranking.count("http://") == 2
-        assert "Min replicas" in autoscaler
     for command in commands(INSTALL, "Uninstall"):
         person.types(command)
     with redis.client() as client:
@@ -278,13 +273,14 @@ def test_helm_upgrades_and_rolls_back_as_documented(scaling_cluster, namespace, 
 
 
 def test_helm_and_kustomize_installs_work_as_documented(scaling_cluster, namespace, tmp_path, helm_program):
-    here = {"models": namespace, "^helm ": f"{helm_program} ", "^(kubectl diff .*)": r"\1 || test $? = 1"}
+    here = {"models": namespace, "^helm ": f"{helm_program} "}
     person = Person(scaling_cluster, tmp_path / "clone", here)
     overlay = person.folder / "manifests/overlays/single-namespace/kustomization.yaml"
     text = overlay.read_text().replace("newName: trimtab", "newName: registry/trimtab")
     overlay.write_text(text.replace("models", namespace))
     person.types("mkdir fleet && cp policies/fastapi.yaml fleet/models.llm.yaml")
-    for command in commands(INSTALL, *OTHER_INSTALLS):
+    (with_kustomize,) = re.findall(r"`(kubectl apply [^`]*)`", text)
+    for command in (*commands(INSTALL, "Install with Helm"), with_kustomize):
         person.types(command)
     deployed = scaling_cluster.kubectl("-n", namespace, "get", "deployment", "trimtab", "-o", "yaml")
     assert f"redis://redis.{namespace}:6379/0" in deployed
@@ -350,12 +346,3 @@ def test_the_generated_components_line_can_be_edited_as_its_comment_says(cluster
     deployments = {o["metadata"]["name"]: json.dumps(o) for o in rendered if o["kind"] == "Deployment"}
     assert {name: "TRIMTAB_REDIS_PASSWORD_FILE" in text for name, text in deployments.items()} == with_password
     assert all(urls["TRIMTAB_REDIS_URL"] in text for text in deployments.values())
-
-
-def test_in_cluster_prometheus_is_reachable_as_documented(cluster, namespace):
-    cluster.kubectl("-n", namespace, "apply", "-f", "-", stdin=json.dumps(service("prometheus-operated", 9090)))
-    done = trimtab("init", "--prometheus-url=http://127.0.0.1:1", f"--kubeconfig={cluster.kubeconfig}")
-    assert done.returncode == 1
-    assert re.search(
-        r"refused\. To reach it: kubectl port-forward -n \S+ svc/\S*prometheus\S* 9090:9090 &", done.stderr
-    )

@@ -1,5 +1,9 @@
-# Runs the controller in the same namespace as the services that it manages. Edit the four values, then run
-# `kubectl apply -k manifests/overlays/single-namespace`.
+# Runs the controller in the same namespace as the services that it manages. List your policies in
+# policies/kustomization.yaml, edit the four values, then run `kubectl apply -k manifests/overlays/single-namespace`.
+#
+# For a gateway, add `components: [../../components/gateway]`, set the Redis URL in that component's deployment.yaml,
+# and add this to `patches`:
+#  - {target: {kind: Deployment, name: trimtab-gateway}, patch: '[{"op": "replace", "path": "/spec/template/spec/initContainers/0/args/1", "value": "--namespace=models"}]'}
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: models
