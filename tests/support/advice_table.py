@@ -26,7 +26,7 @@ _VERBS = (
     "annotate|apply|autoscale|create|delete|edit|label|patch|replace|scale|set|rollout (?:restart|undo|pause|resume)"
 )
 _WRITE = re.compile(rf"kubectl(?: +-\S+(?: +[^-\s]\S*)?)* +(?:{_VERBS})\b(?:\\\n|[^`\n])*")
-_OWN_INSTALLATION = re.compile(r" -k | create (secret|configmap) ")
+_OWN_INSTALLATION = re.compile(r" -k | create (secret|configmap|namespace) ")
 
 
 @dataclass(frozen=True)

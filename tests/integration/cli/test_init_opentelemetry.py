@@ -123,8 +123,8 @@ def test_each_server_gets_a_policy_from_which_plan_reads_its_latency(run, tmp_pa
 
 
 def test_a_port_that_nothing_shows_is_reported_as_a_guess(run, tmp_path):
-    lines = run("init").stderr.splitlines()
-    guessed = {line.split()[4].partition("/")[2] for line in lines if line.startswith("trimtab: the port of ")}
+    problems = json.loads(run("init", "--output=json").stdout)["problems"]
+    guessed = {line.split()[3].partition("/")[2] for line in problems if line.startswith("the port of ")}
     assert guessed == {"exporter-port", "by-pod", "by-attribute", "relayed"}
     assert "the port is a guess" in (tmp_path / "fleet" / "models.by-pod.yaml").read_text()
     assert ':7000"' in (tmp_path / "fleet" / "default.by-address.yaml").read_text()
@@ -143,7 +143,8 @@ def test_kubernetes_gives_the_port_and_workload_of_a_pod_that_pushes(prometheus,
 
 
 def test_each_other_job_with_http_metrics_is_named_once_with_the_reason(run):
-    lines = [line.removeprefix("trimtab: job ") for line in run("init").stderr.splitlines() if "is left out" in line]
+    problems = json.loads(run("init", "--output=json").stdout)["problems"]
+    lines = [line.removeprefix("job ") for line in problems if "is left out" in line]
     reasons = dict(line.split(" is left out: ") for line in lines)
     assert len(lines) == len(reasons)
     assert reasons.keys() == LEFT_OUT.keys()

@@ -1,17 +1,22 @@
 """Choose the addresses of Prometheus and Redis that the installed controller uses."""
 
 from collections.abc import Collection, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import partial
 from urllib.parse import urlsplit
 
+from trimtab._clock import SYSTEM_CLOCK
 from trimtab._project import DOCS
 from trimtab_common.deadline import Deadline
-from trimtab_common.errors import ConfigError, DependencyError
-from trimtab_common.kubernetes.client import KubeApi, resource_path
+from trimtab_common.errors import ConfigError, TrimtabError
+from trimtab_common.kubernetes.port_forward import check_forward, forward_port
 from trimtab_common.settings import Settings, Url
+from trimtab_controller.commands.cluster.connection import connect_cluster
+from trimtab_controller.commands.cluster.stores import find_pod
 from trimtab_controller.commands.init import templates
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.observe.kubernetes.cluster_inventory import ClusterInventory, ServicePort
+from trimtab_controller.observe.prometheus.client import PrometheusServer
 from trimtab_controller.observe.prometheus.promql import matchers
 
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
@@ -99,14 +104,18 @@ def _has_series(settings: Settings, port: ServicePort, fleet: Sequence[Discovere
     metric = target.preset.requires[0]
     names = dict.fromkeys((metric, metric.removesuffix("_count")))  # a native histogram has no suffix
     query = " or ".join(f"count({name}{{{matchers([target.selector])}}})" for name in names)
-    prefix = urlsplit(settings.prometheus_url).path.rstrip("/")
-    path = resource_path("v1", "services", port.namespace, port.service)
-    with suppress(ConfigError, DependencyError, LookupError):
-        if kube := KubeApi.connect(settings):
-            deadline = Deadline.after(settings.prometheus_timeout_seconds)
-            proxy_path = f"{path}:{port.port}/proxy{prefix}/api/v1/query"
-            answer = kube.get(proxy_path, query={"query": query}, deadline=deadline)
-            return bool(answer["data"]["result"])
+    url = _service_url(settings.prometheus_url, port, ".svc")
+    with suppress(TrimtabError), connect_cluster(settings) as kube:
+        if kube is None:
+            return None
+        check_forward(kube, find_pod(kube, url))
+        with (
+            forward_port(kube, partial(find_pod, kube, url)) as local_url,
+            # Default settings, so that no credential goes to a guessed address.
+            closing(PrometheusServer(f"{local_url}{urlsplit(url).path}", Settings())) as server,
+        ):
+            deadline = Deadline.after(server.timeout_seconds)
+            return bool(server.instant_query(query, SYSTEM_CLOCK.time(), deadline).series)
     return None
 
 

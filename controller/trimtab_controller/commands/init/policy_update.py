@@ -56,7 +56,7 @@ def _list_changes(
 
 def _set_field(text: str, parents: tuple[str, ...], name: str, value: object) -> str:
     """Replace the lines of a field in a block mapping, with their comments, or add the field at the mapping's end."""
-    mapping = yaml.compose(text, yaml.SafeLoader)
+    mapping: Any = yaml.compose(text, yaml.SafeLoader)
     for parent in parents:
         mapping = {key.value: child for key, child in mapping.value}[parent]
     indent = " " * mapping.value[0][0].start_mark.column

@@ -1,8 +1,11 @@
 """`trimtab init` installs the Prometheus and the Redis that it has read or been given, and does not guess."""
 
+from contextlib import nullcontext
+from types import SimpleNamespace
+
 import pytest
 
-from trimtab_common.errors import ConfigError
+from trimtab_common.errors import ConfigError, DependencyError
 from trimtab_common.policy.presets import load_preset
 from trimtab_common.settings import Settings
 from trimtab_controller.commands.init import addresses
@@ -22,7 +25,29 @@ STACK_URL = "http://kps-prometheus.monitoring:9090"
 def choose_prometheus(monkeypatch):
     def choose(answers, **flags):
         """`answers` says whether each Service has the servers' series, or None if it cannot be reached."""
-        monkeypatch.setattr(addresses, "_has_series", lambda _settings, port, _fleet: answers[port])
+        by_url = {f"http://{port.service}.{port.namespace}.svc:{port.port}": has for port, has in answers.items()}
+
+        class Store:
+            timeout_seconds = 1.0
+
+            def __init__(self, url, settings):
+                assert settings == Settings(), "a credential would go to a guessed address"
+                self.has_series = by_url[url]
+
+            def instant_query(self, query, *_):
+                assert 'count(vllm:num_requests_running{namespace="models",service="llm"})' in query
+                if self.has_series is None:
+                    raise DependencyError("Prometheus", "refused")
+                return SimpleNamespace(series=[1] * self.has_series)
+
+            def close(self):
+                pass
+
+        monkeypatch.setattr(addresses, "connect_cluster", lambda _settings: nullcontext("api"))
+        monkeypatch.setattr(addresses, "find_pod", lambda _kube, url: url)
+        monkeypatch.setattr(addresses, "check_forward", lambda *_: None)
+        monkeypatch.setattr(addresses, "forward_port", lambda _kube, find: nullcontext(find()))
+        monkeypatch.setattr(addresses, "PrometheusServer", Store)
         return addresses.choose_prometheus(Settings.load(flags, {}), ClusterInventory(ports=[*answers]), FLEET, [])
 
     return choose
@@ -38,7 +63,7 @@ def choose_prometheus(monkeypatch):
     ],
 )
 def test_a_forward_on_localhost_is_traced_to_its_service(choose_prometheus, answers):
-    assert choose_prometheus(answers) == STACK_URL
+    assert choose_prometheus(answers, prometheus_tenant="red") == STACK_URL
 
 
 @pytest.mark.parametrize("answer", [True, None], ids=["both have the series", "neither can be asked"])

@@ -1,5 +1,7 @@
 """`plan` warns about pods whose shutdown will cut streams, and about no others."""
 
+from types import SimpleNamespace
+
 import pytest
 import yaml
 from support.pages import ROOT
@@ -9,6 +11,7 @@ from trimtab_common.signals import Signal
 from trimtab_controller.model.sample import Fresh
 from trimtab_controller.model.snapshot import Instance, Known, ServiceSnapshot
 from trimtab_controller.model.traffic import Traffic
+from trimtab_controller.observe.diagnosis import shutdown
 from trimtab_controller.observe.diagnosis.shutdown import describe_faults, longest_request_seconds, parse_shutdown
 
 SLEEP = {"sleep": {"seconds": 5}}
@@ -53,6 +56,18 @@ def test_each_setting_that_cuts_streams_gets_its_remedy(policy, pod_spec, expect
 
 def test_other_servers_are_not_told_to_use_a_flag_of_vllm(policy):
     assert remedies(policy(signals={"preset": "sglang"}), spec(None, [])) == [ADD_SLEEP]
+
+
+def test_a_fault_of_several_workloads_is_one_warning(policy, monkeypatch):
+    pod_specs = {"a": spec(None), "b": spec(None), "c": spec(grace=64)}
+    monkeypatch.setattr(shutdown, "read_raw_pods", lambda *_: {name: {"spec": one} for name, one in pod_specs.items()})
+    made = policy(signals={"preset": "vllm"})
+    pods = [SimpleNamespace(workload=name, name=name, created_at=0.0) for name in pod_specs]
+    monkeypatch.setattr(shutdown, "longest_request_seconds", lambda *_: 0)
+    rosters = {made.key: SimpleNamespace(pods=pods)}
+    hook, grace = shutdown.read_shutdown_warnings(None, [made], rosters, {made.key: None}, None)
+    assert hook.startswith(f"{made.key}: warning: each of a, b has no preStop hook")
+    assert grace.startswith(f"{made.key}: warning: c is killed")
 
 
 def test_the_example_in_the_manual_gets_no_warning(policy):
