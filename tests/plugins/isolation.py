@@ -23,6 +23,7 @@ _shared_threads = pytest.StashKey[set]()
 
 def pytest_configure(config):
     config.stash[_shared_threads] = set()
+    os.environ["KUBECONFIG"] = "/nonexistent/kubeconfig"  # or commands would search the developer's own cluster
 
 
 @pytest.fixture(autouse=True)

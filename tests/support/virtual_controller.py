@@ -14,6 +14,7 @@ from trimtab_common.logs import configure
 from trimtab_controller.app import build
 from trimtab_controller.commands.explain import explain
 from trimtab_controller.commands.plan import plan
+from trimtab_controller.commands.routes import build_routes
 from trimtab_controller.commands.status import status
 from trimtab_controller.report.http import HttpServer
 
@@ -43,7 +44,7 @@ class Log:
 
 
 class Controller:
-    """`trimtab run` in this process, without its signal handlers. Its HTTP server starts at the first `get`."""
+    """`trimtab run` in this process, without its signal handlers. Its HTTP server starts when first needed."""
 
     def __init__(self, settings, clock, log, skew=NO_SKEW):
         self._log = log
@@ -76,14 +77,21 @@ class Controller:
         self.app.loop.actor = None
         self.stop()
 
-    def get(self, path):
-        """Return the status and text that the controller's HTTP server gives for `path`."""
+    def url(self):
+        """Return the URL of the controller's HTTP server."""
         if self._http_server is None:
             metrics = self.app.metrics
-            self._http_server = HttpServer(("127.0.0.1", 0), metrics, self.app.health, metrics.history)
+            commands = build_routes(self.app)
+            self._http_server = HttpServer(
+                ("127.0.0.1", 0), metrics, self.app.health, metrics.history, commands=commands
+            )
             self._http_server.start()
             self._stack.callback(self._http_server.stop)
-        with requests.get(f"http://127.0.0.1:{self._http_server.port}{path}", timeout=PATIENCE_SECONDS) as response:
+        return f"http://127.0.0.1:{self._http_server.port}"
+
+    def get(self, path):
+        """Return the status and text that the controller's HTTP server gives for `path`."""
+        with requests.get(f"{self.url()}{path}", timeout=PATIENCE_SECONDS) as response:
             return response.status_code, response.text
 
     def lines(self, *events):

@@ -4,7 +4,7 @@ from dataclasses import asdict
 
 import pytest
 
-from trimtab_controller.commands.status import _format_hpa
+from trimtab_controller.commands.status_text import _format_hpa
 from trimtab_controller.hpa_documents.triggers import CORES_PLACEHOLDER
 from trimtab_controller.model.snapshot import ResourceTarget
 
