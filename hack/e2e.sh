@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Install what `make e2e` needs beyond `make env cluster`: a container runtime and an image builder from Debian's
 # packages, and Prometheus and Redis for the pods from conda-forge (Debian's Prometheus has no Kubernetes discovery).
+# Debian's promtool writes the first-day suite's history.
 set -euo pipefail
 if [ "$(id -u)" != 0 ]; then
     echo "e2e: run this as root: it starts a kubelet and containerd" >&2
@@ -24,6 +25,8 @@ if [ ${#missing[@]} -gt 0 ]; then
     apt-get update -qq
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 fi
+
+command -v promtool >/dev/null || "$(dirname "$0")/tools.sh" tests
 
 if ! command -v micromamba >/dev/null; then
     echo "e2e: no micromamba on PATH. Install it and run this again." >&2

@@ -13,7 +13,7 @@ from lab.e2e.commands import report, run, wait_for
 from lab.e2e.images import PYTHON_IMAGE, TRIMTAB_IMAGE
 from lab.e2e.install import lower_cpu_request, run_in_shell
 from lab.e2e.node import publish_service_names
-from lab.e2e.paths import DEPENDENCIES, LOGS, PACKAGE, SOURCE, STATE
+from lab.e2e.paths import LOGS, PACKAGE, SOURCE
 from lab.e2e.timeline import follow_replicas
 from lab.e2e.verdict import ScalingVerdict
 from lab.jsonl import JsonLinesTail
@@ -122,10 +122,8 @@ def _deploy_model(cluster: Cluster) -> None:
     (node,) = cluster.api.get("/api/v1/nodes")["items"]
     gpus = {"nvidia.com/gpu": str(MAX_REPLICAS)}
     cluster.api.merge(f"/api/v1/nodes/{node['metadata']['name']}/status", {"status": {"capacity": gpus}})
-    volume = STATE / "redis-volume"
-    volume.mkdir()
-    volume.chmod(0o777)  # `fsGroup` does not apply to a host's folder
-    paths = {"app": PACKAGE / "model", "logs": LOGS, "log_name": RUNS.name, "volume": volume}
+    cluster.add_volume("bare-redis")
+    paths = {"app": PACKAGE / "model", "logs": LOGS, "log_name": RUNS.name}
     cluster.apply("bare.yaml", name=MODEL.name, namespace=NAMESPACE, python_image=PYTHON_IMAGE, **paths)
     cluster.wait_until_ready(MODEL)
 
@@ -136,7 +134,7 @@ def _install(cluster: Cluster) -> None:
     run_in_shell(f"trimtab init {FLEET.name} --namespace={NAMESPACE} --image={TRIMTAB_IMAGE} --no-prometheus")
     run("tail", "-n", "+1", *FLEET.glob("*.yaml"))  # for commands.log
     _edit(POLICY_FILE, _enable_jobs_and_scaling)
-    _edit("kustomization.yaml", _add_components)
+    _edit("kustomization.yaml", _add_jobs_component)
     password = f"--from-literal=password={secrets.token_hex(24)}"
     run("kubectl", "-n", NAMESPACE, "create", "secret", "generic", "trimtab-redis", password)
     run("kubectl", "apply", "-k", FLEET)
@@ -160,18 +158,6 @@ def _enable_jobs_and_scaling(policy: Any) -> None:
     policy["spec"] |= {"mode": "enforce", "jobs": {}, "concurrency": {"perInstance": 1}, "scaling": scaling}
 
 
-def _add_components(kustomization: Any) -> None:
-    """Add jobs. Redis runs from conda-forge's build, since the node has no registry."""
+def _add_jobs_component(kustomization: Any) -> None:
     gateway, *_ = kustomization["components"]
     kustomization["components"].append(f"{gateway}-jobs")
-    container = {
-        "name": "redis",
-        "image": PYTHON_IMAGE,
-        "env": [{"name": "PATH", "value": "/opt/conda/bin:/bin"}],
-        "volumeMounts": [{"name": "programs", "mountPath": "/opt/conda", "readOnly": True}],
-    }
-    pod = {"containers": [container], "volumes": [{"name": "programs", "hostPath": {"path": str(DEPENDENCIES)}}]}
-    head = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "trimtab-redis"}}
-    kustomization.setdefault("patches", []).append(
-        {"patch": yaml.safe_dump({**head, "spec": {"template": {"spec": pod}}})}
-    )

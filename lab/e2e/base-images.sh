@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Build stand-ins for the images that would come from a registry. usage: base-images.sh WORK_FOLDER ENVOY_BINARY
-# images.py points buildah at its own storage, and runs this again whenever the script or Envoy changes.
+# Build stand-ins for the images that would come from a registry. usage: base-images.sh WORK_FOLDER ENVOY_BINARY DEPENDENCIES
+# images.py points buildah at its own storage, and runs this again whenever the script or a program changes.
 set -euo pipefail
-work=$1 envoy=$2
+work=$1 envoy=$2 dependencies=$3
 
 commit_layer() { # PARENT FOLDER NAME ENTRYPOINT [SETTING...]
     local container
@@ -35,3 +35,13 @@ commit_layer localhost/sandbox:e2e "$work/python" localhost/python:e2e '[]'
 # The user and the working directory are those of Envoy's distroless image.
 install -D "$envoy" "$work/envoy/usr/local/bin/envoy"
 commit_layer localhost/sandbox:e2e "$work/envoy" localhost/envoy:e2e '["/usr/local/bin/envoy"]' --user 65532 --workingdir /home/nonroot
+
+# Prometheus and Redis, each with the libraries that it loads from the conda prefix.
+for program in prometheus redis-server; do
+    prefix=$work/$program/usr/local
+    install -D -t "$prefix/bin" "$dependencies/bin/$program"
+    for library in $(ldd "$dependencies/bin/$program" | awk -v prefix="$dependencies/" 'index($3, prefix) == 1 { print $3 }'); do
+        install -D -t "$prefix/lib" "$library"
+    done
+    commit_layer localhost/sandbox:e2e "$work/$program" "localhost/$program:e2e" "[\"/usr/local/bin/$program\"]"
+done

@@ -7,9 +7,9 @@ from lab.e2e.clients import PredictionLoad
 from lab.e2e.cluster import READY_TIMEOUT_SECONDS, Cluster, Deployment
 from lab.e2e.commands import report, wait_for
 from lab.e2e.fleet import Fleet, replace_once
-from lab.e2e.images import PYTHON_IMAGE
+from lab.e2e.images import PYTHON_IMAGE, REDIS_IMAGE
 from lab.e2e.install import read_commands, run_in_shell
-from lab.e2e.paths import DEPENDENCIES, LOGS, ROOT, SOURCE, STATE
+from lab.e2e.paths import LOGS, ROOT, SOURCE, STATE
 from lab.e2e.timeline import follow_replicas
 from lab.e2e.verdict import OK, ScalingVerdict
 from lab.task_workers.tasks import APPS, ENVIRONMENT, Tasks, start_producer
@@ -40,7 +40,7 @@ def run_celery_suite(cluster: Cluster) -> Iterator[ScalingVerdict]:
     report("starting the Celery workers")
     (packages,) = ENVIRONMENT.glob("lib/*/site-packages")
     paths = {"app": APPS, "packages": packages, "bytecode": STATE / "bytecode", "tasks": TASK_FOLDER}
-    cluster.apply("celery.yaml", namespace=NAMESPACE, python_image=PYTHON_IMAGE, dependencies=DEPENDENCIES, **paths)
+    cluster.apply("celery.yaml", namespace=NAMESPACE, python_image=PYTHON_IMAGE, redis_image=REDIS_IMAGE, **paths)
     cluster.wait_until_ready(BROKER, WORKERS)
     with start_producer("celery", f"redis://{cluster.service_ip(BROKER.name, NAMESPACE)}:6379/0", TASK_FOLDER) as tasks:
         tasks.submit(0.0)

@@ -12,9 +12,9 @@ import requests
 
 from lab.cluster.api import ApiError
 from lab.e2e.commands import run, wait_for
-from lab.e2e.images import MODEL_IMAGE, PYTHON_IMAGE
+from lab.e2e.images import MODEL_IMAGE, PROMETHEUS_IMAGE, PYTHON_IMAGE, REDIS_IMAGE
 from lab.e2e.node import connect, kill_containers, publish_service_names
-from lab.e2e.paths import CONFIG, DEPENDENCIES, LOGS, ROOT
+from lab.e2e.paths import CONFIG, LOGS, ROOT, STATE
 from lab.e2e.pods import Pod, PodWatch
 from lab.e2e.server import PORT
 from lab.e2e.verdict import Route
@@ -63,13 +63,30 @@ class Cluster:
 
     def deploy_dependencies(self) -> None:
         """Start Prometheus and Redis."""
-        self.apply("dependencies.yaml", python_image=PYTHON_IMAGE, dependencies=DEPENDENCIES)
+        self.apply("dependencies.yaml", prometheus_image=PROMETHEUS_IMAGE, redis_image=REDIS_IMAGE)
         self.wait_until_ready(PROMETHEUS, REDIS)
 
-    def deploy_fleet(self) -> None:
-        """Start the simulated vLLM servers."""
-        self.apply("fleet.yaml", python_image=PYTHON_IMAGE, replicas=SERVERS.replicas, lab=ROOT / "lab", logs=LOGS)
-        self.wait_until_ready(SERVERS)
+    def deploy_fleet(self, servers: Deployment, min_replicas: int, max_replicas: int) -> None:
+        """Start simulated vLLM servers with a Service, and an HPA with these bounds."""
+        self.apply(
+            "fleet.yaml",
+            python_image=PYTHON_IMAGE,
+            name=servers.name,
+            namespace=servers.namespace,
+            replicas=servers.replicas,
+            min_replicas=min_replicas,
+            max_replicas=max_replicas,
+            lab=ROOT / "lab",
+            logs=LOGS,
+        )
+        self.wait_until_ready(servers)
+
+    def add_volume(self, name: str) -> None:
+        """Provide a PersistentVolume for one claim of the component `redis`."""
+        path = STATE / name
+        path.mkdir()
+        path.chmod(0o777)  # `fsGroup` does not apply to a host's folder
+        self.apply("volume.yaml", name=name, path=path)
 
     def deploy_model(
         self, model: Deployment, *, max_replicas: int, stabilization_seconds: int = 300, probes: Probes = TCP_READINESS
@@ -150,7 +167,7 @@ class Cluster:
         """Remove pods at once, without their preStop sleep."""
         for pod in pods:
             with suppress(ApiError):  # it is already gone
-                self.api.delete(f"/api/v1/namespaces/{NAMESPACE}/pods/{pod.name}", gracePeriodSeconds=0)
+                self.api.delete(f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}", gracePeriodSeconds=0)
             kill_containers(pod.name)
 
     def wait_until_ready(self, *deployments: Deployment) -> None:

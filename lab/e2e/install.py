@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-import requests
 import yaml
 
 from lab.e2e.cluster import CONTROLLER, GATEWAY, NAMESPACE, PROMETHEUS, REDIS, SERVERS, Cluster
@@ -20,14 +19,16 @@ from lab.e2e.paths import LOGS, PREVIOUS_SOURCE, ROOT, SOURCE
 from lab.manual import find_commands, read_section
 
 PAGE = ROOT / "docs" / "install.md"
-QUICK_START = (
+PREVIOUS_QUICK_START = (
     "Generate the policies",
     "Install the controller and the gateway",
     "Enforce a policy",
     "Send a request",
     "Read the ranking and the HPA",
 )
-"""The page's sections, in order. The commands before them build the image, which the node already has."""
+"""The sections of the previous release's page. The commands before them build the image, which the node has."""
+INIT = f"trimtab init --image={TRIMTAB_IMAGE}"
+"""Without the quick start's choices, which would let the controller resize the fleet during a scenario."""
 POLICY_FILE = SOURCE / "fleet" / f"{NAMESPACE}.{SERVERS.name}.yaml"
 SCRAPES_BEFORE_INIT = 3
 """`init` infers the scrape interval from the samples of each server."""
@@ -38,15 +39,15 @@ def install_quick_start(cluster: Cluster) -> None:
     """Install with `trimtab init` and kustomize, first in observe mode and then enforced."""
     lower_cpu_request()
     _remove_quick_start(cluster)
-    _run_commands(quick_start_commands())
+    _run_commands(cluster, quick_start_commands())
     cluster.wait_until_ready(CONTROLLER)
 
 
 def install_previous_release(cluster: Cluster) -> None:
-    """Follow the quick start with the previous release's command, manifests and image."""
+    """Follow the previous release's own quick start, with its command, manifests and image."""
     lower_cpu_request(PREVIOUS_SOURCE)
-    commands = [command.replace(TRIMTAB_IMAGE, PREVIOUS_IMAGE) for command in quick_start_commands()]
-    _run_commands(commands, PREVIOUS_SOURCE)
+    page = PREVIOUS_SOURCE / PAGE.relative_to(ROOT)
+    _run_commands(cluster, read_commands(*PREVIOUS_QUICK_START, page=page, image=PREVIOUS_IMAGE), PREVIOUS_SOURCE)
     cluster.wait_until_ready(CONTROLLER)
 
 
@@ -86,40 +87,45 @@ def install_chart(cluster: Cluster) -> None:
     lower_cpu_request()
     _remove_quick_start(cluster)
     run("kubectl", "-n", NAMESPACE, "delete", "hpa", SERVERS.name)
-    _run_commands(chart_commands())
+    _run_commands(cluster, chart_commands())
 
 
 INSTALLERS = {"previous": install_previous_release, "quickstart": install_quick_start, "helm": install_chart}
 
 
+def first_day_commands() -> list[str]:
+    """Return the five commands from `replay` to `explain`."""
+    return read_commands("Quick start")
+
+
 def quick_start_commands() -> list[str]:
-    """Return the page's commands from the first port-forward until they have read the results."""
-    return read_commands(*QUICK_START)
+    """Return the commands that install a policy in observe mode, and then enforce it as the page says."""
+    enforce, apply = read_commands("Enforce a policy")
+    return [INIT, apply, enforce, apply]
 
 
 def chart_commands() -> list[str]:
-    """Return the page's commands that generate a policy, set it to `enforce`, and install it with Helm."""
-    edit_policy, *_ = read_commands("Enforce a policy")
-    return [*read_commands("Generate the policies"), edit_policy, *read_commands("Install with Helm")]
+    """Return the commands that generate a policy, enforce it, and install it with Helm."""
+    enforce, _ = read_commands("Enforce a policy")
+    return [INIT, enforce, *read_commands("Install with Helm")]
 
 
-def read_commands(*headings: str, page: Path = PAGE) -> list[str]:
+def read_commands(*headings: str, page: Path = PAGE, image: str = TRIMTAB_IMAGE) -> list[str]:
     """Return the commands of these sections, with the image under test in place of the reader's."""
     text = page.read_text()
     commands = [command for heading in headings for command in find_commands(read_section(text, heading))]
-    return [re.sub(r"REGISTRY/trimtab:\S+", TRIMTAB_IMAGE, command) for command in commands]
+    return [re.sub(r"REGISTRY/trimtab:\S+|\bIMAGE\b", image, command) for command in commands]
 
 
-def _run_commands(commands: list[str], source: Path = SOURCE) -> None:
-    """Run each command in turn. Those in the background forward ports, and end with the last command."""
+def _run_commands(cluster: Cluster, commands: list[str], source: Path = SOURCE) -> None:
+    """Run each command in turn. The previous release's port-forwards run in the background until the last one ends."""
+    _wait_for_metrics(cluster)
     with ExitStack() as background:
         for command in commands:
             if command.endswith(" &"):
                 background.enter_context(_forward_port(command.removesuffix(" &")))
-                continue
-            if command.startswith("trimtab init"):
-                _wait_for_metrics()
-            run_in_shell(command, source)
+            else:
+                run_in_shell(command, source)
 
 
 def lower_cpu_request(source: Path = SOURCE) -> None:
@@ -164,11 +170,6 @@ def _forward_port(command: str) -> Iterator[None]:
             process.terminate()
 
 
-def _wait_for_metrics() -> None:
+def _wait_for_metrics(cluster: Cluster) -> None:
     query = f'up{{job="llm"}} == 1 and sum_over_time(up[1m]) >= {SCRAPES_BEFORE_INIT}'
-
-    def has_metrics() -> bool:
-        response = requests.get("http://127.0.0.1:9090/api/v1/query", params={"query": query}, timeout=10)
-        return len(response.json()["data"]["result"]) >= SERVERS.replicas
-
-    wait_for("the servers' metrics", has_metrics, TIMEOUT_SECONDS, interval_seconds=1)
+    wait_for("the servers' metrics", lambda: len(cluster.query(query)) >= SERVERS.replicas, TIMEOUT_SECONDS, 1)

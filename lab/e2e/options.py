@@ -8,7 +8,7 @@ from pathlib import Path
 
 from lab.e2e.paths import ROOT
 
-SUITES = ("gateway", "scaling", "demand", "blocking", "workers", "threaded", "bare", "celery")
+SUITES = ("first-day", "gateway", "scaling", "demand", "blocking", "workers", "threaded", "bare", "celery")
 INSTALLS = ("quickstart", "helm")
 OUTAGES = ("none", "controller", "prometheus", "redis", "all")
 """Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""
@@ -37,6 +37,7 @@ class Options:
 
     Attributes:
         scenarios: those of the gateway suite.
+        first_day: whether the first-day suite runs.
         scaling: whether the scaling suite runs.
         demand: whether the demand suite runs.
         blocking: whether the blocking suite runs.
@@ -48,6 +49,7 @@ class Options:
     """
 
     scenarios: list[Scenario]
+    first_day: bool
     scaling: bool
     demand: bool
     blocking: bool
@@ -96,6 +98,7 @@ def parse_options(arguments: Sequence[str]) -> Options:
     scenarios = select_scenarios(flags.install, flags.down, flags.event) if "gateway" in suites else []
     return Options(
         scenarios,
+        first_day="first-day" in suites,
         scaling="scaling" in suites,
         demand="demand" in suites,
         blocking="blocking" in suites,

@@ -25,6 +25,7 @@ class Pod:
     """
 
     name: str
+    namespace: str
     app: str
     ip: str
     is_serving: bool
@@ -81,6 +82,7 @@ def _parse_pod(document: Any) -> Pod:
     is_terminating = "deletionTimestamp" in metadata
     return Pod(
         name=metadata["name"],
+        namespace=metadata["namespace"],
         app=labels.get("app.kubernetes.io/name") or labels.get("app", ""),
         ip=document["status"].get("podIP", ""),
         is_serving=conditions.get("Ready") == "True" and not is_terminating,

@@ -12,7 +12,7 @@ import requests
 
 from lab.cluster.api import ApiError
 from lab.cluster.processes import StartError
-from lab.e2e import bare, blocking, celery_workers, demand, scaling, threaded, workers
+from lab.e2e import bare, blocking, celery_workers, demand, first_day, scaling, threaded, workers
 from lab.e2e.cluster import CONTROLLER, GATEWAY, PROMETHEUS, REDIS, SERVERS, Cluster, Deployment
 from lab.e2e.commands import E2eError, poll, report, run
 from lab.e2e.events import EVENTS
@@ -92,7 +92,8 @@ class Runner:
 def run_gateway_suite(cluster: Cluster, scenarios: Sequence[Scenario]) -> Iterator[tuple[Scenario, Verdict]]:
     """Start the fleet, and yield the verdicts of all scenarios."""
     report("starting the simulated vLLM servers")
-    cluster.deploy_fleet()
+    # The fleet runs at the maximum, so that Trimtab cannot resize it during a scenario.
+    cluster.deploy_fleet(SERVERS, min_replicas=2, max_replicas=SERVERS.replicas)
     for install, group in groupby(scenarios, key=lambda scenario: scenario.install):
         report(f"installing Trimtab: {install}")
         INSTALLERS[install](cluster)
@@ -105,8 +106,10 @@ def run_gateway_suite(cluster: Cluster, scenarios: Sequence[Scenario]) -> Iterat
 
 def run_suites(options: Options, results: Results) -> None:
     """Run the selected suites. Each verdict is added to `results` at once, so that it survives a later error."""
-    report("starting Prometheus and Redis")
     cluster = Cluster()
+    if options.first_day:
+        _collect(first_day.run_first_day_suite(cluster), results.first_day)
+    report("starting Prometheus and Redis")
     cluster.deploy_dependencies()
     if options.scenarios:
         for result in run_gateway_suite(cluster, options.scenarios):

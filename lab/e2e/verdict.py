@@ -50,6 +50,7 @@ class Results:
     """The verdicts of a run so far."""
 
     gateway: list[tuple[Scenario, Verdict]] = field(default_factory=list)
+    first_day: list[ScalingVerdict] = field(default_factory=list)
     scaling: list[ScalingVerdict] = field(default_factory=list)
     demand: list[ScalingVerdict] = field(default_factory=list)
     blocking: list[ScalingVerdict] = field(default_factory=list)
@@ -61,7 +62,8 @@ class Results:
 
     @property
     def _scaling_suites(self) -> tuple[list[ScalingVerdict], ...]:
-        return self.scaling, self.demand, self.blocking, self.workers, self.threaded, self.bare, self.celery
+        with_fastapi = (self.scaling, self.demand, self.blocking, self.workers, self.threaded)
+        return self.first_day, *with_fastapi, self.bare, self.celery
 
     @property
     def has_passed(self) -> bool:

@@ -27,9 +27,3 @@ apiVersion: v1
 kind: Service
 metadata: { name: "$name", namespace: "$namespace" }
 spec: { selector: { app: "$name" }, ports: [{ name: http, port: 8000 }] }
----
-# Stands in for a StorageClass.
-apiVersion: v1
-kind: PersistentVolume
-metadata: { name: redis }
-spec: { capacity: { storage: 5Gi }, accessModes: [ReadWriteOnce], hostPath: { path: "$volume" } }

@@ -40,11 +40,9 @@ spec:
     spec:
       containers:
         - name: redis
-          image: "$python_image"
-          command: [/opt/conda/bin/redis-server, --save, "", --protected-mode, "no"]
+          image: "$redis_image"
+          args: [--save, "", --protected-mode, "no"]
           readinessProbe: { tcpSocket: { port: 6379 }, periodSeconds: 1, timeoutSeconds: 5 }
-          volumeMounts: [{ name: programs, mountPath: /opt/conda, readOnly: true }]
-      volumes: [{ name: programs, hostPath: { path: "$dependencies" } }]
 ---
 apiVersion: v1
 kind: Service

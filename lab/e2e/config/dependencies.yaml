@@ -57,15 +57,13 @@ spec:
     spec:
       containers:
         - name: prometheus
-          image: "$python_image"
-          command: [/opt/conda/bin/prometheus, --config.file=/config/prometheus.yml, --storage.tsdb.path=/data]
+          image: "$prometheus_image"
+          args: [--config.file=/config/prometheus.yml, --storage.tsdb.path=/data]
           readinessProbe: { httpGet: { path: /-/ready, port: 9090 }, periodSeconds: 1, timeoutSeconds: 5 }
           volumeMounts:
-            - { name: programs, mountPath: /opt/conda, readOnly: true }
             - { name: config, mountPath: /config }
             - { name: data, mountPath: /data }
       volumes:
-        - { name: programs, hostPath: { path: "$dependencies" } }
         - { name: config, configMap: { name: prometheus } }
         - { name: data, hostPath: { path: /var/lib/prometheus, type: DirectoryOrCreate } } # survives an outage
 ---
@@ -84,11 +82,9 @@ spec:
     spec:
       containers:
         - name: redis
-          image: "$python_image"
-          command: [/opt/conda/bin/redis-server, --save, "", --appendonly, "yes", --dir, /tmp, --protected-mode, "no"]
+          image: "$redis_image"
+          args: [--save, "", --appendonly, "yes", --dir, /tmp, --protected-mode, "no"]
           readinessProbe: { tcpSocket: { port: 6379 }, periodSeconds: 1, timeoutSeconds: 5 }
-          volumeMounts: [{ name: programs, mountPath: /opt/conda, readOnly: true }]
-      volumes: [{ name: programs, hostPath: { path: "$dependencies" } }]
 ---
 apiVersion: v1
 kind: Service

@@ -1,12 +1,14 @@
 # What the quick start assumes: vLLM servers with an HPA.
+{ apiVersion: v1, kind: Namespace, metadata: { name: "$namespace" } }
+---
 apiVersion: apps/v1
 kind: Deployment
-metadata: { name: llm, namespace: models }
+metadata: { name: "$name", namespace: "$namespace" }
 spec:
   replicas: $replicas
-  selector: { matchLabels: { app: llm } }
+  selector: { matchLabels: { app: "$name" } }
   template:
-    metadata: { labels: { app: llm } }
+    metadata: { labels: { app: "$name" } }
     spec:
       containers:
         - name: vllm
@@ -25,11 +27,10 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata: { name: llm, namespace: models }
-spec: { selector: { app: llm }, ports: [{ name: http, port: 8000 }] }
+metadata: { name: "$name", namespace: "$namespace" }
+spec: { selector: { app: "$name" }, ports: [{ name: http, port: 8000 }] }
 ---
-# The fleet runs at the maximum, so that Trimtab cannot resize it during a scenario.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
-metadata: { name: llm, namespace: models }
-spec: { scaleTargetRef: { apiVersion: apps/v1, kind: Deployment, name: llm }, minReplicas: 2, maxReplicas: $replicas }
+metadata: { name: "$name", namespace: "$namespace" }
+spec: { scaleTargetRef: { apiVersion: apps/v1, kind: Deployment, name: "$name" }, minReplicas: $min_replicas, maxReplicas: $max_replicas }
