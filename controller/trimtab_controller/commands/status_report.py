@@ -23,7 +23,8 @@ from trimtab_controller.hpa_documents.write_checks import describe_holder
 from trimtab_controller.model.backlog_report import backlog_report
 from trimtab_controller.model.codec import encode_reading
 from trimtab_controller.model.objective import OLDEST_WAIT
-from trimtab_controller.model.plan import ServiceLevel
+from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.plan import Actuator, ServiceLevel
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.model.snapshot import (
@@ -36,7 +37,10 @@ from trimtab_controller.model.snapshot import (
     total_in_flight,
 )
 from trimtab_controller.model.state import PolicyState
+from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.model.tick_record import admission_status
+from trimtab_controller.observe.kubernetes.reader import read_autoscalers
+from trimtab_controller.observe.redis import read_redis
 from trimtab_controller.report.traffic_share import measure_shares
 
 READ_TIMEOUT_SECONDS = 6.0
@@ -60,18 +64,18 @@ def observe_status(app: App) -> dict[str, Any]:
 
 
 def recall_status(app: App) -> dict[str, Any]:
-    """Describe a running controller's policies as of their last ticks, with the current rankings.
+    """Describe a running controller's policies as of their last ticks, with what those have written.
 
-    Observing again would double the controller's memory, at the request of anyone who reaches its port.
+    Observing everything again would double the controller's memory, at the request of anyone who reaches its port.
     """
     ticks = app.last_ticks()
     rankings, ranking_problems = _read_rankings(app.redis, [policy.key for policy, _ in ticks])
+    services = _with_written_values(app, ticks)
     now = app.clock.time()
     states = {}
     for policy, tick in ticks:
-        state = _describe_policy(policy, tick.service, tick.plan.level, rankings.get(policy.key), now)
+        state = _describe_policy(policy, services[policy.key], tick.plan.level, rankings.get(policy.key), now)
         states[policy.key] = state | {"observed_seconds_ago": max(0.0, now - tick.service.at)}
-    services = {policy.key: tick.service for policy, tick in ticks}
     problems = tuple(problem for key in services for problem in app.last_problems.get(key, ()))
     return {
         "policies": states,
@@ -79,6 +83,24 @@ def recall_status(app: App) -> dict[str, Any]:
         "gpu_pools": pool_reports(tick.plan for _, tick in ticks),
         **_list_findings(app, Snapshot(now, services, problems), ranking_problems),
     }
+
+
+def _with_written_values(app: App, ticks: Sequence[tuple[LoadPolicy, PolicyTick]]) -> dict[str, ServiceSnapshot]:
+    """Return the ticks' snapshots with the current limits and autoscalers, since a tick observes before it writes."""
+    services = {policy.key: tick.service for policy, tick in ticks}
+    views, _ = read_redis(app.redis, [policy for policy, _ in ticks], services)  # the rankings show an outage
+    services = {key: replace(service, published=views[key].published) for key, service in services.items()}
+    if app.kube is None:
+        return services
+    written = [policy for policy, tick in ticks if any(map(_has_written_autoscaler, tick.outcomes))]
+    deadline = Deadline.after(app.settings.kubernetes_timeout_seconds, app.clock)
+    autoscalers = read_autoscalers(app.kube, written, deadline)
+    return services | {key: replace(services[key], hpa=hpa) for key, hpa in autoscalers.items()}
+
+
+def _has_written_autoscaler(outcome: Outcome) -> bool:
+    """Return whether an outcome is that of a change to an autoscaler."""
+    return outcome.actuator == Actuator.HPA and outcome.result is Result.DONE
 
 
 def _list_findings(app: App, snapshot: Snapshot, more_problems: Sequence[str]) -> dict[str, list[str]]:

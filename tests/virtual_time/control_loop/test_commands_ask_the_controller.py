@@ -78,6 +78,13 @@ def test_commands_show_what_redis_and_the_journal_hold_and_write_nothing(world, 
     assert everything_stored(world) == before
 
 
+def test_status_after_the_first_tick_shows_what_that_tick_has_written(world):
+    code, text = world.start_controller().get("/v1/status")
+    chat = json.loads(text)["policies"][world.chat]
+    assert (code, chat["limit"]) == (200, world.limit(world.chat))
+    assert (chat["hpa"]["min_replicas"], chat["hpa"]["max_replicas"]) == world.hpa_bounds()
+
+
 def test_status_reports_a_problem_until_a_tick_no_longer_has_it(world, controllers, capsys):
     for change, code in ((world.to_prometheus.refuse, 1), (world.to_prometheus.heal, 0)):
         change()
