@@ -15,11 +15,14 @@ from trimtab import RequestQueue
 from trimtab_common.errors import TrimtabError
 from trimtab_common.kubernetes.client import KubeApi
 from trimtab_common.settings import Settings
+from trimtab_controller.app import build
 from trimtab_controller.cli import main
-from trimtab_controller.commands.cluster.controllers import STATE_PATH, Answers, Controllers
+from trimtab_controller.commands.cluster.controllers import EXPLAIN_PATH, STATE_PATH, STATUS_PATH, Answers, Controllers
 from trimtab_controller.commands.cluster.redis_choice import controllers_unless_redis, fetch_state_unless_redis
 from trimtab_controller.commands.plan import plan
+from trimtab_controller.commands.routes import build_routes
 from trimtab_controller.commands.status import controller_status, status
+from trimtab_controller.report.command_routes import NotEvaluatedYet
 
 
 @pytest.fixture
@@ -78,8 +81,16 @@ def test_commands_show_what_redis_and_the_journal_hold_and_write_nothing(world, 
     assert everything_stored(world) == before
 
 
+def test_controller_before_its_first_tick_says_that_it_is_starting(world):
+    with build(world.settings(), dry_run=True, clock=world.clock, skew=NO_SKEW) as app:
+        for path in (STATUS_PATH, EXPLAIN_PATH, STATE_PATH):
+            with pytest.raises(NotEvaluatedYet):
+                build_routes(app).handlers[path]({})
+
+
 def test_status_after_the_first_tick_shows_what_that_tick_has_written(world):
     code, text = world.start_controller().get("/v1/status")
+    assert json.loads(text)["leads"] == [world.chat, world.plain]
     chat = json.loads(text)["policies"][world.chat]
     assert (code, chat["limit"]) == (200, world.limit(world.chat))
     assert (chat["hpa"]["min_replicas"], chat["hpa"]["max_replicas"]) == world.hpa_bounds()

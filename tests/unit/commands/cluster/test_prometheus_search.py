@@ -157,9 +157,10 @@ def test_stated_service_gets_its_credentials_without_a_list_of_all_services(sett
     assert store.requests[0].headers["Authorization"] == "Basic dXNlcjpzZWNyZXQ="
 
 
-def test_service_that_this_machine_resolves_is_not_forwarded(settings, cluster, monkeypatch):
-    monkeypatch.setattr("trimtab_controller.commands.cluster.prometheus.is_resolvable", lambda _host: True)
-    with reach_prometheus(replace(settings, prometheus_url=URL), {"prometheus_url": URL}) as reached:
+@pytest.mark.parametrize(("url", "resolves"), [(URL, True), (URL.replace("http", "https"), False)], ids=["VPN", "TLS"])
+def test_service_that_resolves_or_has_tls_is_not_forwarded(settings, cluster, monkeypatch, url, resolves):
+    monkeypatch.setattr("trimtab_controller.commands.cluster.prometheus.is_resolvable", lambda _host: resolves)
+    with reach_prometheus(replace(settings, prometheus_url=url), {"prometheus_url": url}) as reached:
         assert (reached.prometheus_url.forwarded_from, cluster.paths) == ("", [])
 
 
