@@ -27,7 +27,10 @@ def update_policy(path: Path, generated: str, choices: Choices) -> str:
             section = expected["spec"][parents[0]] if parents else expected["spec"]
             if section.get(name) != value:
                 section[name] = value
-                text = _set_field(text, ("spec", *parents), name, value)
+                if parents and _find_node(text, ("spec", *parents)).flow_style:
+                    text = _set_field(text, ("spec",), parents[0], section)
+                else:
+                    text = _set_field(text, ("spec", *parents), name, value)
         if yaml.safe_load(text) == expected:
             faults = load_files([PolicyFile(path.name, text.encode())]).faults
             # A GPU pool is defined in another file.
@@ -56,9 +59,7 @@ def _list_changes(
 
 def _set_field(text: str, parents: tuple[str, ...], name: str, value: object) -> str:
     """Replace the lines of a field in a block mapping, with their comments, or add the field at the mapping's end."""
-    mapping: Any = yaml.compose(text, yaml.SafeLoader)
-    for parent in parents:
-        mapping = {key.value: child for key, child in mapping.value}[parent]
+    mapping = _find_node(text, parents)
     indent = " " * mapping.value[0][0].start_mark.column
     flow_style = None if isinstance(value, dict) else False  # None puts only the innermost mappings on one line
     field = yaml.safe_dump({name: value}, default_flow_style=flow_style, sort_keys=False)
@@ -69,6 +70,14 @@ def _set_field(text: str, parents: tuple[str, ...], name: str, value: object) ->
             start, end = key.start_mark.line, _last_line(child) + 1
     lines[start:end] = [f"{indent}{line}\n" for line in field.splitlines()]
     return "".join(lines)
+
+
+def _find_node(text: str, path: tuple[str, ...]) -> Any:
+    """Return the YAML node at a path; raise `KeyError` if there is none."""
+    node: Any = yaml.compose(text, yaml.SafeLoader)
+    for name in path:
+        node = {key.value: child for key, child in node.value}[name]
+    return node
 
 
 def _last_line(node: yaml.Node) -> int:

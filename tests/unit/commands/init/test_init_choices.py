@@ -156,11 +156,20 @@ def test_a_second_run_keeps_the_users_edits(run_init):
     assert "    warmUp: 5m  # mine\n    maxReplicas: 6\n  admission: {}" in CHAT_FILE.read_text()
 
 
+def test_a_scaling_section_on_one_line_takes_the_bounds(run_init):
+    run_init("")
+    before, _, _ = CHAT_FILE.read_text().partition("  scaling:")
+    CHAT_FILE.write_text(before + "  scaling: {scaleTargetRef: {name: chat}, minReplicas: 3, warmUp: 5m}\n")
+    run_init("--replicas=chat:2-6")
+    assert written("chat")[2:] == (2, 6)
+    assert "warmUp: 5m" in CHAT_FILE.read_text()
+
+
 @pytest.mark.parametrize(
     ("edit", "reason"),
     [
         pytest.param(lambda text: json.dumps(yaml.safe_load(text)), "its layout", id="one line"),
-        pytest.param(lambda text: text.replace("observe  #", "&a observe\n  x: *a  #"), "its layout", id="an alias"),
+        pytest.param(lambda text: text.replace("observe  #", ">-\n    observe\n  interval: 9s  #"), "its", id="folded"),
         pytest.param(lambda text: f"{text}    idleAfter: 5m\n", "idleAfter scales to 0", id="a contradiction"),
     ],
 )
