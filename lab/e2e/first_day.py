@@ -50,6 +50,9 @@ PAYLOAD = "a confidential prompt"
 OUTAGE_SECONDS = 5.0
 """How long `replay` runs without any Prometheus pod, before the new one is created."""
 REPLAY_TIMEOUT_SECONDS = 180.0
+MEASURED_SLO = re.compile(r"p95 TTFT [\d.]+ s, target 1 s")
+FIRST_WEIGHT = "none -> 0."
+"""What `plan` shows for a pod if it does not know the controller's ranking."""
 PASSWORD_COMMAND = re.compile(r"kubectl .*create secret .*trimtab-redis.*")
 
 
@@ -148,8 +151,8 @@ class FirstDayChecks:
     def _check_plan(self) -> ScalingVerdict:
         output = self._laptop.read_terminal("trimtab plan")
         expectations = {
-            "it plans for the service": POLICY in output,
-            "it weighs each pod": self._names_every_pod(output),
+            "it measures the SLO": MEASURED_SLO.search(output),
+            "it continues from the published weights": FIRST_WEIGHT not in output,
         }
         return judge("plan", expectations)
 
@@ -188,7 +191,7 @@ class FirstDayChecks:
         kustomization_file.write_text(yaml.safe_dump(kustomization))
         policy_file = self._fleet / f"{NAMESPACE}.{MODEL.name}.yaml"
         policy = yaml.safe_load(policy_file.read_text())
-        policy["spec"]["concurrency"] = {"queue": "prompts", "perInstance": 32}
+        policy["spec"]["concurrency"] = {"perInstance": 32}
         policy_file.write_text(yaml.safe_dump(policy))
         old_pods = self._cluster.pods.of(CONTROLLER.name)
         self._laptop.run(apply)
@@ -220,7 +223,7 @@ class FirstDayChecks:
             "`status` ranks each pod": self._names_every_pod(status),
             "`explain` shows each pod": self._names_every_pod(explanation),
             "`queue` counts the jobs once": backlogs == [QUEUED_JOBS],
-            "`plan` weighs each pod": self._names_every_pod(plan),
+            "`plan` continues from the published weights": MEASURED_SLO.search(plan) and FIRST_WEIGHT not in plan,
             "no output has a payload": PAYLOAD not in outputs,
             "neither an output nor `fleet/` has the password": self._read_password() not in outputs + files,
         }
@@ -251,7 +254,9 @@ class FirstDayChecks:
         return spec["minReplicas"], spec["maxReplicas"]
 
     def _read_leader(self) -> str:
-        return str(self._get("/apis/coordination.k8s.io/v1", "leases/trimtab-controller")["spec"]["holderIdentity"])
+        """Return the name of the leader's pod, with which the Lease's holder begins."""
+        holder: str = self._get("/apis/coordination.k8s.io/v1", "leases/trimtab-controller")["spec"]["holderIdentity"]
+        return holder.partition("_")[0]
 
     def _read_password(self) -> str:
         return base64.b64decode(self._get("/api/v1", "secrets/trimtab-redis")["data"]["password"]).decode()
