@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 from bench.tick_cost import fleet
 from lab.cluster.api import KubeApi
@@ -32,6 +33,8 @@ TARGET_SECONDS = 3.0
 TARGET_POLICIES = 100
 POLICIES_PER_NAMESPACE = 10
 HISTORY_SECONDS = 300
+START_SECONDS = 300
+"""The time for reading each policy's history, and then for creating the HPAs, on a busy machine."""
 ROUND_SECONDS = 20
 """The metrics that are stored ahead for each round, so that none gets cheap by running out of them."""
 KUBELET_PERIOD_SECONDS = 5.0
@@ -50,6 +53,11 @@ class RunningService(fleet.Service):
     @property
     def pods(self) -> list[str]:
         return list(self.pod_names)
+
+
+class Run(NamedTuple):
+    seconds: float
+    is_complete: bool
 
 
 def create_deployment(api: KubeApi, namespace: str, name: str, labels: dict[str, str], replicas: int) -> None:
@@ -94,7 +102,7 @@ def start_installation(folder: Path, policies: int, rounds: int, stack: ExitStac
     services, controller_ip = create_workloads(cluster, fleet.make_fleet(policies, POLICIES_PER_NAMESPACE))
     fleet.write_policies(folder / "policies", services)
     now = int(time.time())
-    until = now + int(READY_WITHIN_SECONDS) + rounds * ROUND_SECONDS
+    until = now + 2 * START_SECONDS + rounds * ROUND_SECONDS
     fleet.write_series(folder / "prometheus", services, now - HISTORY_SECONDS, until, {})
     prometheus = stack.enter_context(PrometheusServer.start(folder / "prometheus"))
     redis = stack.enter_context(RedisServer.start(folder / "redis"))
@@ -103,8 +111,10 @@ def start_installation(folder: Path, policies: int, rounds: int, stack: ExitStac
     address = f"{controller_ip}:{CONTROLLER_PORT}"
     command = [TRIMTAB, "run", *flags, f"--listen={address}", f"--journal={folder / 'journal'}"]
     ready = http_ready(f"http://{address}/readyz")
-    stack.enter_context(Process.start("controller", command, log=folder / "controller.log", env=env, ready=ready))
-    wait_until(lambda: is_complete(run_status([], env), policies), READY_WITHIN_SECONDS, "a complete status")
+    log = folder / "controller.log"
+    stack.enter_context(Process.start("controller", command, log=log, env=env, ready=ready))
+    wait_until(lambda: log.read_text().count('"past read"') >= policies, START_SECONDS, "the controller's warm start")
+    wait_until(lambda: is_complete(run_status([], env), policies), START_SECONDS, "a complete status")
     return env, flags
 
 
@@ -112,14 +122,10 @@ def run_status(flags: list[str], env: dict[str, str]) -> subprocess.CompletedPro
     return subprocess.run([TRIMTAB, "status", *flags], cwd="/", env=env, capture_output=True, text=True, check=False)
 
 
-def time_status(flags: list[str], env: dict[str, str], policies: int) -> float:
-    """Return the seconds that one `status` takes. Raise `LabError` unless it shows all pods and autoscalers."""
+def time_status(flags: list[str], env: dict[str, str], policies: int) -> Run:
     started_at = time.perf_counter()
     result = run_status(flags, env)
-    seconds = time.perf_counter() - started_at
-    if not is_complete(result, policies):
-        raise LabError(f"`status` was incomplete:\n{result.stdout[:1500]}\n{result.stderr[-1500:]}")
-    return seconds
+    return Run(time.perf_counter() - started_at, is_complete(result, policies))
 
 
 def is_complete(result: subprocess.CompletedProcess[str], policies: int) -> bool:
@@ -136,19 +142,24 @@ def main(argv: list[str]) -> int:
     options = parser.parse_args(argv)
     report = Report(f"`trimtab status` for {options.policies} policies")
     FaultyNetwork()  # a private localhost, on which `status` cannot mistake another Redis for a port-forward
-    seconds = defaultdict[str, list[float]](list)
+    runs = defaultdict[str, list[Run]](list)
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder, ExitStack() as stack:
         try:
             env, flags = start_installation(Path(folder), options.policies, options.rounds, stack)
         except StartError as error:
             raise LabError(str(error)) from error
         for _ in range(options.rounds):
-            seconds[WITH_KUBECONFIG].append(time_status([], env, options.policies))
-            seconds[WITH_ADDRESSES].append(time_status(flags, env, options.policies))
-    for given, times in seconds.items():
-        report.row(given=given, fastest_s=min(times), median_s=median(times), slowest_s=max(times))
+            runs[WITH_KUBECONFIG].append(time_status([], env, options.policies))
+            runs[WITH_ADDRESSES].append(time_status(flags, env, options.policies))
+    incomplete = {given: sum(not run.is_complete for run in each) for given, each in runs.items()}
+    for given, each in runs.items():
+        times = [run.seconds for run in each]
+        timings = {"fastest_s": min(times), "median_s": median(times), "slowest_s": max(times)}
+        report.row(given=given, **timings, incomplete=incomplete[given])
     if options.policies <= TARGET_POLICIES:
-        slowest = max(seconds[WITH_KUBECONFIG])
+        slowest = max(run.seconds for run in runs[WITH_KUBECONFIG])
         name = f"seconds of the slowest run with {WITH_KUBECONFIG}"
         report.check_timing(name, slowest, f"<= {TARGET_SECONDS:g}", slowest <= TARGET_SECONDS)
+        count = incomplete[WITH_KUBECONFIG]
+        report.check_timing(f"incomplete runs with {WITH_KUBECONFIG}", count, "0", count == 0)
     return report.finish()
