@@ -184,7 +184,7 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
     assert f"{namespace}/llm    vllm      2          HPA llm, 2 to 6" in table
     assert f"{namespace}/embed  fastapi   2          ScaledObject embed, 1 to 4" in table
     assert table.endswith(f"  {install}\n  {status}\n  trimtab explain embed\n")
-    assert f"The gateway at http://trimtab-gateway.{namespace} " in table
+    assert f"Once the gateway runs at http://trimtab-gateway.{namespace}," in table
     assert f"remove minReplicas from the manifest of HPA {namespace}/llm." in table
     assert f"minReplicaCount of ScaledObject {namespace}/embed," in table
     assert person.types("trimtab plan").count("none -> 0.5") == 2 * len(SERVERS)

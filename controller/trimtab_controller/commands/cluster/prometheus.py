@@ -124,7 +124,8 @@ def _choose_store(kube: KubeApi, settings: Settings, namespaces: Sequence[str]) 
 
 def _count_query(namespaces: Sequence[str]) -> str:
     """Return the query for the number of model servers in these namespaces, or in all."""
-    scope = matcher("namespace", namespaces) if namespaces else ""
+    names = " ".join(namespaces).lower().replace(",", " ").split()
+    scope = matcher("namespace", names) if names else ""
     servers = (f"group by (namespace, pod, instance) ({name}{{{scope}}})" for name in sorted(identifying_metrics()))
     return f"count({' or '.join(servers)})"
 

@@ -65,7 +65,7 @@ def format_routes(routes: Sequence[Route], url: str | None) -> str:
     if url is None:
         opening = "No gateway was set up. If you have one for these namespaces, it serves each service"
     else:
-        opening = f"The gateway at {url} is not started by init. When it runs, it serves each service"
+        opening = f"Once the gateway runs at {url}, it serves each service"
     rows = [[route.service, _format_models(route.models), route.header, route.path_prefix] for route in routes]
     return (
         f"{opening} whose policy is in `mode: enforce`. A request selects one by:\n"

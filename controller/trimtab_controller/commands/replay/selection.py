@@ -39,6 +39,7 @@ class Selection:
     Args:
         known: the keys of all services that could have been chosen.
         namespaces: those to which the choice was restricted; empty for all.
+        stopped: the keys of the discovered services that no longer run, which `init` would not find.
     """
 
     policies: Mapping[str, LoadedPolicy]
@@ -47,6 +48,7 @@ class Selection:
     store: HistoryFile
     known: Collection[str]
     namespaces: Sequence[str]
+    stopped: Collection[str]
 
 
 def select(settings: Settings, names: Sequence[str], options: ReplayOptions, now: datetime) -> Selection:
@@ -62,10 +64,13 @@ def select(settings: Settings, names: Sequence[str], options: ReplayOptions, now
     store = _open_store(options)
     is_offline = options.example or options.from_file is not None
     written = {item.policy.key: item for item in _load_policy_folder(options)}
+    stopped = set[str]()
     if is_offline:
         known = store.policies | {key: item for key, item in written.items() if key in store.policies}
+    elif written:
+        known = written
     else:
-        known = written or {item.policy.key: item for item in discover_policies(settings, namespaces, begins, ends)}
+        known, stopped = discover_policies(settings, namespaces, begins, ends)
     keys = _select_keys(_keys_in_namespaces(known, namespaces), names)
     slo_sources = {key: _slo_source(known[key], objectives) for key in keys}
     policies = {key: _with_given_slo(known[key], objectives) for key in keys}
@@ -76,7 +81,7 @@ def select(settings: Settings, names: Sequence[str], options: ReplayOptions, now
         histories = store.recalled([one.policy for one in policies.values()], since, until)
     else:
         histories = fetch_histories(settings, policies.values(), store, begins, ends)
-    return Selection(policies, slo_sources, histories, store, known.keys(), namespaces)
+    return Selection(policies, slo_sources, histories, store, known.keys(), namespaces, stopped)
 
 
 def _reject_conflicting_options(options: ReplayOptions) -> None:

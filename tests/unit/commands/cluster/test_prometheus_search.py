@@ -61,8 +61,8 @@ def test_store_with_the_most_model_servers_is_read_and_named_with_the_context(se
 
 def test_only_the_requested_namespaces_count(settings, add_store):
     store = add_store("monitoring", 6)
-    with reach_prometheus(settings, {}, ["models"]):
-        assert '{namespace="models"}' in store.requests[0].query["query"]
+    with reach_prometheus(settings, {}, ["Models, vision"]):
+        assert '{namespace=~"models|vision"}' in store.requests[0].query["query"]
 
 
 @pytest.mark.parametrize(

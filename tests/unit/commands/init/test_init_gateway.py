@@ -66,7 +66,7 @@ def test_the_gateway_serves_all_namespaces_with_the_controllers_redis_and_the_co
 
 def test_init_prints_the_url_and_how_to_select_each_service(run_init):
     sentence, _, *rows = run_init().partition("\n\nNext steps")[0].splitlines()[-5:]
-    assert "http://trimtab-gateway.models " in sentence
+    assert "http://trimtab-gateway.models," in sentence
     assert "`mode: enforce`" in sentence
     assert [" ".join(row.split()) for row in rows] == [
         "models/coder see /v1/models x-trimtab-service: coder /services/coder",
@@ -87,7 +87,7 @@ def test_a_name_in_two_namespaces_is_qualified(run_init):
 def test_without_kubernetes_init_prints_the_gateway_command_with_only_the_redis_flags(run_init):
     output = run_init(cluster=ClusterInventory(), kubernetes="off", redis_password_file="secret", redis_ca_file=None)
     assert "  trimtab gateway --namespace=models --namespace=vision --redis-password-file=secret &\n" in output
-    assert "The gateway at http://localhost:10000 " in output
+    assert "Once the gateway runs at http://localhost:10000," in output
 
 
 def test_without_kubernetes_init_offers_serve_with_the_urls_and_names_an_envoy_file_that_exists(run_init):
