@@ -93,6 +93,17 @@ def test_a_result_is_delivered_while_the_next_history_is_still_read():
     assert reports[0].summary.policy == "models/llm"
 
 
+def test_the_first_service_has_its_row_before_a_second_backtest_starts():
+    reports = []
+
+    def services():
+        yield from [workers.BacktestInput(policy(), HISTORY)] * 2
+        assert reports
+
+    workers.backtest_all(services(), OPTIONS, lambda _, report: reports.append(report))
+    assert len(reports) == 2
+
+
 class Fatal:
     """Ends the worker that receives it."""
 

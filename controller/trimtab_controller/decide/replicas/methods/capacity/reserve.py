@@ -34,7 +34,7 @@ def update_reserve(before: Reserve, arrivals: ArrivalsState, warm_up_seconds: fl
     rates = [rps for _, rps in history]
     warm_up_minutes = max(ceil(warm_up_seconds / RATE_WINDOW_SECONDS), 1)
     budget_requests = BUDGET_SHARE * (1.0 - quantile) * fsum(rates)
-    peaks_by_window = {minutes: _trailing_max(rates, minutes) for minutes in WINDOW_MINUTES}
+    peaks_by_window = _trailing_maxima(rates)
     shortfalls = {minutes: _shortfalls(rates, peaks, warm_up_minutes) for minutes, peaks in peaks_by_window.items()}
     foreseeable = [index for index, ratio in enumerate(shortfalls[WINDOW_MINUTES[-1]]) if ratio <= MAX_HEADROOM]
     headrooms = {
@@ -60,15 +60,18 @@ def update_reserve(before: Reserve, arrivals: ArrivalsState, warm_up_seconds: fl
     )
 
 
-def _trailing_max(rates: Sequence[float], minutes: int) -> list[float]:
-    """Return, for each minute, the highest rate of the window that ends with it."""
+def _trailing_maxima(rates: Sequence[float]) -> dict[int, list[float]]:
+    """Return, for each window and each minute, the highest rate of the window that ends with that minute."""
+    peaks_by_window = {}
     peaks = list(rates)
     covered = 1
-    while covered < minutes:  # doubles the window in each pass
-        shift = min(covered, minutes - covered)
-        peaks[shift:] = map(max, peaks[shift:], peaks, strict=False)
-        covered += shift
-    return peaks
+    for minutes in WINDOW_MINUTES:
+        while covered < minutes:  # each pass extends the last window, and at most doubles it
+            shift = min(covered, minutes - covered)
+            peaks = [*peaks[:shift], *map(max, peaks[shift:], peaks, strict=False)]
+            covered += shift
+        peaks_by_window[minutes] = peaks
+    return peaks_by_window
 
 
 def _shortfalls(rates: Sequence[float], peaks: Sequence[float], lag: int) -> list[float]:
