@@ -13,7 +13,8 @@ from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.app import App
 from trimtab_controller.clients.redis import redis_errors, translate_redis_error
 from trimtab_controller.clients.state_codec import decode_state
-from trimtab_controller.commands.gpu_pool_text import pool_reports
+from trimtab_controller.commands.gpu_pool_text import format_gpu_pool, pool_reports
+from trimtab_controller.commands.status_text import format_policy
 from trimtab_controller.decide.replicas.plan.preconditions import why_replicas_are_contested
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import build_view
@@ -75,12 +76,14 @@ def recall_status(app: App) -> dict[str, Any]:
     states = {}
     for policy, tick in ticks:
         state = _describe_policy(policy, services[policy.key], tick.plan.level, rankings.get(policy.key), now)
-        states[policy.key] = state | {"observed_seconds_ago": max(0.0, now - tick.service.at)}
+        state["observed_seconds_ago"] = max(0.0, now - tick.service.at)
+        states[policy.key] = {"state": state, "text": format_policy(state, now)}
+    pools = pool_reports(tick.plan for _, tick in ticks)
     problems = tuple(problem for key in services for problem in app.last_problems.get(key, ()))
     return {
         "policies": states,
         "all_policies": [policy.key for policy in app.store.policies],
-        "gpu_pools": pool_reports(tick.plan for _, tick in ticks),
+        "gpu_pools": {pool["pool"]: {"state": pool, "text": format_gpu_pool(pool)} for pool in pools},
         **_list_findings(app, Snapshot(now, services, problems), ranking_problems),
     }
 

@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from trimtab_controller.commands.gpu_pool_text import format_gpu_pool
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_number, table
 from trimtab_controller.hpa_documents.patch import describe_target
@@ -13,12 +12,7 @@ from trimtab_controller.model.snapshot import (
 )
 
 
-def format_status(states: list[dict[str, Any]], pools: list[dict[str, Any]], now: float) -> str:
-    """Render the status of all policies and GPU pools as text, separated by blank lines."""
-    return "\n\n".join([*("\n".join(_policy_lines(state, now)) for state in states), *map(format_gpu_pool, pools)])
-
-
-def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
+def format_policy(state: dict[str, Any], now: float) -> str:
     """Render one policy's ranking, SLO, limit and autoscaler as lines of text."""
     age_seconds = state.get("observed_seconds_ago")
     age = "" if age_seconds is None else f", as observed {age_seconds:.0f} s ago"
@@ -53,7 +47,7 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
         lines.append(f"  hpa      {_format_hpa(state['hpa'])}")
     if unschedulable := (state["scale"] or {}).get("unschedulable"):
         lines.append(f"  pods     {UnschedulablePods(**unschedulable)}")
-    return lines
+    return "\n".join(lines)
 
 
 def _server_lines(ranking: dict[str, Any], traffic_share: dict[str, Any]) -> list[str]:

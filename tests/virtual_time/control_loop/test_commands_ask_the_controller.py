@@ -19,9 +19,10 @@ from trimtab_controller.app import build
 from trimtab_controller.cli import main
 from trimtab_controller.commands.cluster.controllers import EXPLAIN_PATH, STATE_PATH, STATUS_PATH, Answers, Controllers
 from trimtab_controller.commands.cluster.redis_choice import controllers_unless_redis, fetch_state_unless_redis
+from trimtab_controller.commands.controller_status import controller_status
 from trimtab_controller.commands.plan import plan
 from trimtab_controller.commands.routes import build_routes
-from trimtab_controller.commands.status import controller_status, status
+from trimtab_controller.commands.status import status
 from trimtab_controller.report.command_routes import NotEvaluatedYet
 
 
@@ -91,7 +92,7 @@ def test_controller_before_its_first_tick_says_that_it_is_starting(world):
 def test_status_after_the_first_tick_shows_what_that_tick_has_written(world):
     code, text = world.start_controller().get("/v1/status")
     assert json.loads(text)["leads"] == [world.chat, world.plain]
-    chat = json.loads(text)["policies"][world.chat]
+    chat = json.loads(text)["policies"][world.chat]["state"]
     assert (code, chat["limit"]) == (200, world.limit(world.chat))
     assert (chat["hpa"]["min_replicas"], chat["hpa"]["max_replicas"]) == world.hpa_bounds()
 

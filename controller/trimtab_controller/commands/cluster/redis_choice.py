@@ -7,7 +7,6 @@ from typing import Any
 from trimtab_common.errors import DependencyError, TrimtabError
 from trimtab_common.kubernetes.credentials import has_kubeconfig
 from trimtab_common.settings import Settings, is_stated
-from trimtab_controller.clients.redis import connect, redis_errors
 from trimtab_controller.commands.cluster.connection import is_listening, notify
 from trimtab_controller.commands.cluster.controllers import STATE_PATH, Answers, Controllers, find_controllers
 
@@ -62,6 +61,8 @@ def _has_trimtab_data(settings: Settings) -> bool:
     """Return whether the default Redis answers, and has one of Trimtab's keys."""
     if not is_listening(settings.redis_url):
         return False
+    from trimtab_controller.clients.redis import connect, redis_errors  # noqa: PLC0415 - a fifth of the time of `status`
+
     cursor = 0
     with suppress(DependencyError), closing(connect(settings)) as redis, redis_errors():
         for _ in range(SCAN_CALLS):

@@ -14,8 +14,8 @@ from trimtab_common.errors import ConfigError, TrimtabError
 from trimtab_common.kubernetes.client import KubeApi
 from trimtab_controller.cli import main
 from trimtab_controller.commands.cluster.controllers import START_SECONDS, Answers, Controllers
+from trimtab_controller.commands.controller_status import merge_statuses
 from trimtab_controller.commands.explain import explain
-from trimtab_controller.commands.status import merge_statuses
 from trimtab_controller.report.command_routes import MAX_PENDING, CommandRoutes
 
 OLD_RELEASE = Answer(404, {})
@@ -173,9 +173,9 @@ def test_rejected_query_is_a_usage_error_only_if_every_pod_rejects_it(add_contro
 
 
 def report(pod, policies, leads):
-    findings = {"problems": [f"problem of {pod}"], "warnings": [], "gpu_pools": []}
+    findings = {"problems": [f"problem of {pod}"], "warnings": [], "gpu_pools": {}}
     return {
-        "policies": {key: (key, pod) for key in policies},
+        "policies": {key: {"state": (key, pod), "text": key} for key in policies},
         "leads": [*leads],
         "all_policies": ["x", "y"],
         **findings,
@@ -201,7 +201,8 @@ def report(pod, policies, leads):
     ],
 )
 def test_status_takes_each_policy_from_the_pod_that_leads_it(documents, errors, sources, problems, warnings):
-    merged = merge_statuses(Answers(documents, errors))
+    merged, paragraphs = merge_statuses(Answers(documents, errors))
+    assert paragraphs == [key for key, _ in merged["policies"]]
     assert merged["policies"] == list(zip("xy", sources, strict=False))
     assert (merged["problems"], merged["warnings"]) == (problems, warnings)
 
