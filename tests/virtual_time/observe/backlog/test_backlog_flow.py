@@ -154,7 +154,8 @@ def test_an_outage_makes_the_backlog_unknown(virtual_redis, follow):
     assert (queue.backlog, "cannot read the Redis list tasks" in queue.problem) == (None, True)
 
 
-def test_a_replica_without_its_primary_is_unknown(broker, follow):
+def test_a_replica_without_its_primary_is_unknown(virtual_redis, broker, follow, request):
+    request.addfinalizer(virtual_redis.kill)  # or later tests would find a Redis that remembers a failover
     ticks = follow(list="tasks")
     with socket.socket() as stopped_primary:
         stopped_primary.bind(("127.0.0.1", 0))
