@@ -12,6 +12,7 @@ from vllm_fleet import CAPACITY_RPS, POLICY_SECTIONS, VllmFleet
 
 from trimtab_common.policy.presets import load_preset
 from trimtab_controller.commands.init import scaled_object
+from trimtab_controller.commands.init.choice_flags import Choices
 
 pytestmark = [pytest.mark.keda, pytest.mark.usefixtures("hpa_controller")]
 
@@ -77,6 +78,7 @@ def test_the_scaled_object_of_init_stops_no_replica_while_no_pod_is_scraped(worl
     fleet.publish()
     server = SimpleNamespace(preset=load_preset("vllm"), selector={"namespace": world.namespace})
     service = SimpleNamespace(namespace=world.namespace, workload=("Deployment", "web"), instances=2, target=server)
+    service.choices = Choices()
     spec = yaml.safe_load(scaled_object._render_scaled_object(service, prometheus_address(world)))["spec"]
     keda.apply(**spec, advanced=NO_STABILIZATION)
     assert eventually(lambda: hpa_reason(world)) == "FailedGetExternalMetric"

@@ -6,6 +6,7 @@ race, as it usually does since Kubernetes 1.37.
 
 import contextlib
 import json
+import re
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -59,7 +60,7 @@ def named_by(command, world, capsys, **options):
     """Return the autoscalers whose manifest a command warns about."""
     world.output_of(command, **options)
     warnings = [line for line in capsys.readouterr().err.splitlines() if "states minReplicas" in line]
-    return {line.split(f"{world.namespace}/")[1].split()[0] for line in warnings}
+    return {name for line in warnings for name in re.findall(rf"{world.namespace}/([\w-]+)", line)}
 
 
 def test_no_tool_stops_a_pod_by_resetting_the_minimum(world, helm_program, capsys):
