@@ -17,21 +17,20 @@ tokens it would otherwise never see the target met. Higher would loosen the targ
 def derive_latency_targets(past: MetricHistory) -> dict[str, float]:
     """Return targets in seconds for TTFT and ITL, or else for end-to-end latency; empty without any latency data."""
     latency_column = Column.QUANTILE if past.known(Column.QUANTILE) else Column.MEAN
-    ttft = ALLOWED_SLOWDOWN * _baseline_seconds(past, Column.TTFT)
-    itl = ALLOWED_SLOWDOWN * _baseline_seconds(past, Column.PACE)
-    if itl:
-        itl = max(itl, ALLOWED_TOKEN_SLOWDOWN * _baseline_seconds(past, Column.ITL))
-    if ttft or itl:
-        targets = {"ttft": ttft, "itl": itl}
-    else:
-        targets = {"latency": ALLOWED_SLOWDOWN * _baseline_seconds(past, latency_column)}
-    return {name: float(f"{seconds:.2g}") for name, seconds in targets.items() if seconds}
+    for columns in ({"ttft": Column.TTFT, "itl": Column.PACE}, {"latency": latency_column}):
+        baselines = {objective: _baseline_seconds(past, column) for objective, column in columns.items()}
+        targets = {name: ALLOWED_SLOWDOWN * seconds for name, seconds in baselines.items() if seconds is not None}
+        if "itl" in targets and (token_seconds := _baseline_seconds(past, Column.ITL)) is not None:
+            targets["itl"] = max(targets["itl"], ALLOWED_TOKEN_SLOWDOWN * token_seconds)
+        if targets:
+            return {name: float(f"{seconds:.2g}") for name, seconds in targets.items()}
+    return {}
 
 
-def _baseline_seconds(past: MetricHistory, column: Column) -> float:
-    """Return the latency of a healthy minute, from those without queued requests if there are enough; 0 without any."""
+def _baseline_seconds(past: MetricHistory, column: Column) -> float | None:
+    """Return the latency of a healthy minute, from the minutes without queued requests if there are enough."""
     minutes = zip(past.column(column), past.column(Column.WAITING), strict=True)
     measured = [(seconds, waiting) for seconds, waiting in minutes if isfinite(seconds) and seconds > 0.0]
     unqueued = [seconds for seconds, waiting in measured if not waiting > 0.0]
     latencies = sorted(unqueued if len(unqueued) >= SUSTAINED_MINUTES else (seconds for seconds, _ in measured))
-    return latencies[int(BASELINE_QUANTILE * len(latencies))] if latencies else 0.0
+    return latencies[int(BASELINE_QUANTILE * len(latencies))] if latencies else None
