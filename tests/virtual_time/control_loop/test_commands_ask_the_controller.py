@@ -12,11 +12,12 @@ from test_unchanged_workers import LIST, SCALING, add_tasks
 from lab.no_skew import NO_SKEW
 from lab.ports import free_port
 from trimtab import RequestQueue
+from trimtab._clock import SYSTEM_CLOCK
 from trimtab_common.errors import TrimtabError
 from trimtab_common.kubernetes.client import KubeApi
 from trimtab_common.settings import Settings
 from trimtab_controller.app import build
-from trimtab_controller.cli import main
+from trimtab_controller.cli import EXIT_INTERRUPTED, main
 from trimtab_controller.commands.cluster.controllers import EXPLAIN_PATH, STATE_PATH, STATUS_PATH, Answers, Controllers
 from trimtab_controller.commands.cluster.redis_choice import controllers_unless_redis, fetch_state_unless_redis
 from trimtab_controller.commands.controller_status import controller_status
@@ -103,6 +104,21 @@ def test_status_reports_a_problem_until_a_tick_no_longer_has_it(world, controlle
         world.run_ticks(1)
         assert controller_status(controllers, as_json=False, watch_seconds=None) == code
         assert capsys.readouterr().err.count("trimtab: Prometheus: ") == code
+
+
+@pytest.mark.parametrize("command", ["status", "queue"])
+def test_watch_reports_a_lost_controller_and_goes_on_when_it_returns(world, cluster, run, monkeypatch, command):
+    pods = cluster.objects["pods"]
+    (pod,) = pods
+
+    def interrupt():
+        raise KeyboardInterrupt
+
+    between_refreshes = iter([pods.clear, lambda: pods.append(pod), interrupt])
+    monkeypatch.setattr(type(SYSTEM_CLOCK), "sleep", lambda *_: next(between_refreshes)())
+    code, output = run(command, "--watch")
+    assert (code, output.count(f"{world.plain} ")) == (EXIT_INTERRUPTED, 2)
+    assert "the controller has no pod in namespace trimtab; trying again" in output
 
 
 def test_no_route_gives_a_payload_or_the_id_of_a_job(world, running, run, monkeypatch):
