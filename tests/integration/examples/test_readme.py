@@ -55,7 +55,7 @@ http_request_duration_highr_seconds_bucket{{le="+Inf"}} {rps}
 
 
 def test_the_controller_example_publishes_the_ranking_that_is_shown(tmp_path):
-    section = read_section(README, "Autoscale without tuning")
+    section = read_section(README, "Read the ranking from Redis")
     (_, policy), (_, transcript), *_ = BLOCK.findall(section)
     shutil.copytree(ROOT / "policies", tmp_path / "policies")
     policy_file = tmp_path / re.search(r"as `(.*?\.yaml)`", section)[1]
