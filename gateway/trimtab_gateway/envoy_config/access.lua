@@ -52,7 +52,7 @@ local function find_missing_grant(request)
   if access == 'admin' then
     headers:replace(TENANT_HEADER, tenant)
     local route = request:metadata()
-    if route:get('is_jobs') or route:get('is_status') then headers:replace('x-trimtab-admin', 'true') end
+    if route:get('is_jobs') or route:get('page_grant') then headers:replace('x-trimtab-admin', 'true') end
   elseif tenant then
     headers:replace(TENANT_HEADER, tenant)
     headers:replace(ACCESS_HEADER, access)
@@ -67,9 +67,8 @@ local function find_missing_grant(request)
   if not path or is_among(path, COMMANDS['*']) or is_among(path, COMMANDS[method] or {}) then
     return 'admin', 'This route'
   end
-  if (request:metadata():get('is_status') or is_among(path, STATUS)) and not access:find('metrics') then
-    return 'metrics', 'This page'
-  end
+  local page_grant = request:metadata():get('page_grant') or (is_among(path, STATUS) and 'metrics')
+  if page_grant and not (access:find(page_grant) or access:find('metrics')) then return page_grant, 'This page' end
   if not access:find('high%-priority') then
     local priority = headers:get('x-trimtab-priority') or ''
     if is_raised(priority) then return 'high-priority', 'Any priority but normal or low' end

@@ -176,12 +176,12 @@ class ApiKeys(WatchedFiles):
             mappers[:0] = [_refusal_mapper(), refusal_mapper()]
 
 
-def protect_status_route(route: Any) -> None:
-    """Check keys on a read-only route that skips all filters, and have browsers ask for one as a password."""
+def protect_status_route(route: Any, grant: str) -> None:
+    """Require a grant on a read-only route that skips all filters, and have browsers ask for a key as a password."""
     for name in (CREDENTIALS_FILTER, KEYS_FILTER, ACCESS_FILTER):
         del route["typed_per_filter_config"][name]
     _mark_route(route, "accepts_password")
-    route["metadata"]["filter_metadata"][ACCESS_FILTER] = {"is_status": True}
+    route["metadata"]["filter_metadata"][ACCESS_FILTER] = {"page_grant": grant}
     route["response_headers_to_add"] = [_header("www-authenticate", 'Basic realm="Trimtab"')]
 
 

@@ -16,9 +16,9 @@ KEY_PREFIX_SCORE = 3
 swapped columns, and refuse more tenants with unusual names."""
 MAX_MODELS_CHARACTERS = 4000
 """The models of a key travel in a header of each request."""
-ADMIN, METRICS, HIGH_PRIORITY = "admin", "metrics", "high-priority"
+ADMIN, DASHBOARD, METRICS, HIGH_PRIORITY = "admin", "dashboard", "metrics", "high-priority"
 VERSION_LINE = "version: 2"
-_GRANTS = {ADMIN: ADMIN, METRICS: METRICS, "dashboard": METRICS, "highpriority": HIGH_PRIORITY}
+_GRANTS = {ADMIN: ADMIN, DASHBOARD: DASHBOARD, METRICS: METRICS, "highpriority": HIGH_PRIORITY}
 _COMMENT = re.compile(r"(^|\s)#.*")
 _PADDING = " ,;"
 _VERSION = re.compile(r"""["']?version["']?[ ,;:=|]*["']?v?(?P<number>[0-9]{1,3})["']?""", re.IGNORECASE)
@@ -125,7 +125,7 @@ def _parse_grants(tenant: str, text: str) -> Key:
     words = re.findall(r"""[^ ,;|"']+""", _MODELS.sub(" ", text).lower())
     grants = {_GRANTS.get(re.sub("[-_]", "", word), "") for word in words}
     if "" in grants:
-        raise ValueError(f"expected only {ADMIN}, {METRICS}, {HIGH_PRIORITY} or models=A,B after the key")
+        raise ValueError(f"expected only {ADMIN}, {DASHBOARD}, {METRICS}, {HIGH_PRIORITY} or models=A,B after the key")
     if models and ADMIN in grants:
         raise ValueError(f"{ADMIN} can change any server, so it cannot be limited to models")
     if any("*" in name for name in models) or len("".join(models)) > MAX_MODELS_CHARACTERS:

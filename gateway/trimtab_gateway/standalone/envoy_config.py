@@ -5,6 +5,7 @@ from typing import Any
 
 from trimtab_gateway.envoy_config.api_keys import protect_status_route
 from trimtab_gateway.envoy_config.config import DISABLED, ROUTER, EnvoyConfig, named
+from trimtab_gateway.envoy_config.key_file import DASHBOARD, METRICS
 from trimtab_gateway.standalone.urls import LOOPBACK, Address
 
 DASHBOARD_PATH = "/trimtab"
@@ -51,17 +52,17 @@ def adapt_config(config: EnvoyConfig, addresses: Addresses) -> None:
 def _add_status_routes(connection_manager: Any, *, has_api_keys: bool) -> None:
     """Send GET requests for the metrics and the dashboard to their HTTP server, past all filters but the key check."""
     filters = {entry["name"]: DISABLED for entry in connection_manager["http_filters"][:-1]}
-    routes = [
-        {
+    matches = {METRICS: {"path": METRICS_PATH}, DASHBOARD: {"path_separated_prefix": DASHBOARD_PATH}}
+    routes = []
+    for grant, match in matches.items():
+        route = {
             "match": {**match, "headers": [_IS_GET]},
             "route": {"cluster": _STATUS_CLUSTER},
             "typed_per_filter_config": dict(filters),
         }
-        for match in ({"path": METRICS_PATH}, {"path_separated_prefix": DASHBOARD_PATH})
-    ]
-    if has_api_keys:
-        for route in routes:
-            protect_status_route(route)
+        if has_api_keys:
+            protect_status_route(route, grant)
+        routes.append(route)
     connection_manager["route_config"]["virtual_hosts"][0]["routes"][:0] = routes
 
 

@@ -19,6 +19,7 @@ KEYS = {
     "app": "",
     "admin": "admin",
     "ops": "metrics high-priority",
+    "viewer": "dashboard models=base-a",
     "limited": "models=base-a,tuned,http",
     "elsewhere": "models=base-a",
 }
@@ -74,7 +75,13 @@ def mixed(tmp_path_factory):
         pytest.param("app", "GET /metrics", {"X-Trimtab-Access": "metrics"}, 403, id="the metrics"),
         pytest.param("app", "GET /trimtab/services", {}, 403, id="the dashboard"),
         pytest.param("app", "GET /services/http/metrics", {}, 403, id="a server's metrics"),
-        pytest.param("ops", "GET /trimtab/services", {}, 200, id="the grant for those"),
+        pytest.param("ops", "GET /trimtab/services", {}, 200, id="the grant for the metrics covers the dashboard"),
+        pytest.param("viewer", "GET /trimtab/services", {}, 200, id="the grant for the dashboard"),
+        pytest.param("viewer", "GET /metrics", {}, 403, id="it does not cover the metrics"),
+        pytest.param("viewer", "GET /services/base-a/metrics", {}, 403, id="or those of its server"),
+        pytest.param("viewer", "GET /trimtab/%2e%2e/metrics", {}, 403, id="or a path that leaves the dashboard"),
+        pytest.param("viewer", "GET /trimtab/metrics", {}, 404, id="the dashboard has no metrics"),
+        pytest.param("ops", "GET /metrics", {}, 200, id="the grant for the metrics"),
         pytest.param("ops", "POST /services/base-a/sleep", {}, 403, id="other grants are not admin"),
         pytest.param("admin", "POST /services/base-a/sleep", {}, 200, id="an administrator's command"),
         pytest.param("app", "POST /services/base-a/new_command", {}, 403, id="an unknown route of an LLM"),
@@ -91,7 +98,7 @@ def test_a_key_may_do_what_its_grants_say(mixed, name, request_line, headers, st
 def test_a_browser_is_asked_for_another_password_after_an_applications_key(mixed):
     response = requests.get(f"{mixed.url}/trimtab/", auth=("", key("app")), timeout=PATIENCE_SECONDS)
     assert (response.status_code, response.headers["www-authenticate"]) == (401, 'Basic realm="Trimtab"')
-    assert "needs the grant `metrics`" in response.json()["error"]["message"]
+    assert "needs the grant `dashboard`" in response.json()["error"]["message"]
 
 
 def test_a_server_gets_the_plain_tenant_and_no_priority_of_its_own(mixed):

@@ -40,7 +40,7 @@ def test_a_file_without_a_version_is_read_as_people_save_it_and_has_only_applica
     [
         ("", Key("a")),
         (" Admin", Key("a", frozenset({"admin"}))),
-        (";dashboard;high_priority;", Key("a", frozenset({"metrics", "high-priority"}))),
+        (";dashboard;high_priority;", Key("a", frozenset({"dashboard", "high-priority"}))),
         (" models=Qwen/Q-8B, llama3:8b metrics", Key("a", frozenset({"metrics"}), ("Qwen/Q-8B", "llama3:8b"))),
         (',"Model: admin"', Key("a", models=("admin",))),
     ],
