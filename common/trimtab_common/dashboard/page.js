@@ -57,9 +57,8 @@ function bandPath(at, [low, high], x, y) {
 }
 const LABEL_CLASSES = { odd: "odd", main: "of-main", waiting: "of-waiting" };
 // lines: {name, values, kind, label}; kinds: usual, main, second, bound, waiting, odd. band: two rows of values.
-// areas: {name, rows, colour}, each filled between its two rows. chartCount: the charts in its grid, if they may not fill a row.
-function chart({ title, now, at, lines, slo, band, areas = [], show, steps, caption, chartCount = Infinity }) {
-  const width = chartWidth(chartCount);
+// areas: {name, rows, colour}, each filled between its two rows.
+function plot({ at, lines, slo, band, areas = [], show, steps }, width) {
   const all = [...lines.flatMap((line) => line.values), ...(band ? band.flat() : []), ...areas.flatMap((area) => area.rows[1]), slo].filter(known);
   const most = (Math.max(...all, 0) || 1) * 1.08, from = at[0], to = Math.max(at[at.length - 1], from + 1);
   const x = (instant) => LEFT + ((instant - from) / (to - from)) * (width - LEFT - RIGHT);
@@ -80,9 +79,21 @@ function chart({ title, now, at, lines, slo, band, areas = [], show, steps, capt
   labels.sort((a, b) => a.at - b.at).forEach((label, place) => { label.at = Math.max(label.at, place ? labels[place - 1].at + LABEL_HEIGHT : 0); });
   labels.reverse().forEach((label, place) => { label.at = Math.min(label.at, place ? labels[place - 1].at - LABEL_HEIGHT : y(0)); });
   drawn.push(labels.map((label) => s("text", { class: label.kind, x: width - RIGHT + 6, y: label.at + 4 }, label.text)));
+  return drawn.flat();
+}
+// Return a chart's panel. Its width depends on its neighbours, so `plotCharts` draws it later, from the options of `plot`.
+function chart({ title, now, caption, ...plotOptions }) {
+  const svg = Object.assign(s("svg", { viewBox: `0 0 0 ${CHART_HEIGHT}`, role: "img", "aria-label": title }), { plotOptions });
   return h("section", { class: "panel chart" }, h("div", { class: "head" }, h("h2", {}, title), h("span", { class: "now" }, [now].flat(2))),
-    s("svg", { viewBox: `0 0 ${width} ${CHART_HEIGHT}`, role: "img", "aria-label": title }, drawn.flat()),
-    caption ? h("p", { class: "caption" }, caption) : null);
+    svg, caption ? h("p", { class: "caption" }, caption) : null);
+}
+// Draw each chart at its displayed width. In a grid of the class "charts", a few of them stretch to fill the row.
+function plotCharts(content) {
+  for (const svg of content.querySelectorAll(".chart > svg")) {
+    const width = chartWidth(svg.closest(".charts")?.childElementCount ?? Infinity);
+    svg.setAttribute("viewBox", `0 0 ${width} ${CHART_HEIGHT}`);
+    svg.replaceChildren(...plot(svg.plotOptions, width));
+  }
 }
 
 // keys: what identifies each row within the table, so that a refresh recognises a row that has moved.

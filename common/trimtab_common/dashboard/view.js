@@ -15,10 +15,17 @@ new ResizeObserver(() => { document.documentElement.style.scrollPaddingTop = `${
 let viewBeforeReload = loadView();
 addEventListener("pagehide", storeView);
 
+function isInView(node) {
+  const { top, bottom } = node.getBoundingClientRect();
+  return bottom > 0 && top < innerHeight;
+}
+
 function storeView() {
   if (shownPlace === null) return;
+  const focused = document.activeElement;
+  const focusedId = focused && isInView(focused) ? focused.id : ""; // otherwise, Tab would jump away from the view
   try {
-    sessionStorage.setItem(STORAGE_KEY, JSON.stringify({ place: shownPlace, top: scrollY, listPosition, filterText }));
+    sessionStorage.setItem(STORAGE_KEY, JSON.stringify({ place: shownPlace, top: scrollY, focusedId, listPosition, filterText }));
   } catch {
     // The browser blocks storage, so a reload starts at the top.
   }
@@ -56,6 +63,7 @@ function showStatus(text, isOld) {
 // Show the content of a place. Across refreshes, an element is recognised by its id: give one to each row and card.
 function render(place, ...children) {
   const content = h("div", {}, ...children);
+  plotCharts(content);
   identifyNotes(content);
   if (place === shownPlace) update(content);
   else navigate(place, content);
@@ -71,15 +79,16 @@ function identifyNotes(content) {
   }
 }
 
-// Open a service at its top, and the list where the reader left it.
+// Open a service at its top, the list where the reader left it, and a reloaded page as it was.
 function navigate(place, content) {
   if (shownPlace === "") listPosition = { top: scrollY, focusedId: document.activeElement?.id };
   shownPlace = place;
   main.replaceChildren(...content.childNodes);
-  if (viewBeforeReload?.place === place) scrollTo(0, viewBeforeReload.top);
-  else scrollTo(0, place ? 0 : listPosition.top);
+  const usualPosition = place ? { top: 0 } : listPosition;
+  const { top, focusedId } = viewBeforeReload?.place === place ? viewBeforeReload : usualPosition;
   viewBeforeReload = null;
-  if (!place && listPosition.focusedId) document.getElementById(listPosition.focusedId)?.focus({ preventScroll: true });
+  scrollTo(0, top);
+  if (focusedId) document.getElementById(focusedId)?.focus({ preventScroll: true });
 }
 
 // Change the page in place. A node that moves loses its focus, selection and scroll offset, so these are restored.
@@ -123,8 +132,8 @@ function saveTableOffsets() {
 function saveScrollPosition() {
   if (!scrollY) return () => {}; // at the top, new problems should come into view
   const identify = (node) => node.id || node.textContent;
-  const visible = [...main.querySelectorAll(LANDMARKS)].map((node) => ({ node, identity: identify(node), box: node.getBoundingClientRect() }))
-    .filter(({ box }) => box.bottom > 0 && box.top < innerHeight);
+  const visible = [...main.querySelectorAll(LANDMARKS)].filter(isInView)
+    .map((node) => ({ node, identity: identify(node), box: node.getBoundingClientRect() }));
   return () => {
     const kept = visible.filter(({ node, identity }) => node.isConnected && identify(node) === identity);
     const starting = kept.filter(({ box }) => box.top >= 0); // a container that starts above may have grown there

@@ -150,3 +150,14 @@ def test_the_page_is_dimmed_while_its_server_does_not_answer(page):
 @pytest.mark.parametrize(("fragment", "place"), [("#/", ""), ("#/a%2Fb", "a/b"), ("#/100%", "100%")])
 def test_any_address_names_a_place(page, fragment, place):
     assert page.evaluate(f"history.replaceState(null, '', '{fragment}'); currentPlace()") == place
+
+
+@pytest.mark.parametrize("chart_count", [1, 2, 3, 5])
+def test_the_text_of_charts_has_its_size_however_many_there_are(page, chart_count):
+    chart = "chart({ title: 'rate', at: [0, 1], lines: [{ values: [1, 2], kind: 'main' }], show: String })"
+    page.evaluate(
+        f"render('', h('div', {{ class: 'charts' }}, Array.from({{ length: {chart_count} }}, () => {chart})))"
+    )
+
+    scales = page.evaluate("[...main.querySelectorAll('svg')].map((svg) => svg.querySelector('text').getScreenCTM().a)")
+    assert scales == pytest.approx([1.0] * chart_count, abs=0.02)
