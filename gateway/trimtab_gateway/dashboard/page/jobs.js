@@ -3,7 +3,7 @@
 function backlogCharts({ at, queued }) {
   const used = Object.entries(queued).filter(([, values]) => values.some(Boolean));
   const drawn = used.map(([policy, values]) => chart({
-    title: `Backlog of ${policy}`, now: `${count(values.at(-1))} queued`, at, show: rate, chartCount: used.length, lines: [{ name: "queued jobs", values, kind: "main" }],
+    title: `Backlog of ${policy}`, now: `${count(values.at(-1))} queued`, at, show: rate, lines: [{ name: "queued jobs", values, kind: "main" }],
   }));
   return drawn.length ? h("div", { class: "charts" }, drawn) : null;
 }
