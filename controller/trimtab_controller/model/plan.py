@@ -345,7 +345,8 @@ class DemandCalculation:
     """How the demand becomes replicas: `arriving * margin / capacity`, rounded up.
 
     Args:
-        unit: of work: `tokens/s`, which are output tokens plus weighted uncached input tokens, or `requests/s`.
+        unit: of work: `tokens/s`, which are output tokens plus weighted uncached input tokens, `requests/s`, or
+            for workers `tasks/s`.
         arriving: the work that arrives now. While none does, it is the recent peak.
         margin: the factor for the recent peak, the trend, the backlog and the reserve.
         capacity: the work that one replica sustains within the SLO.

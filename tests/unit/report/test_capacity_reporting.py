@@ -4,11 +4,16 @@ import json
 from dataclasses import replace
 
 import pytest
+from support.decide.backlog_world import SCALING, readings
+from support.decide.decide_world import instance, policy
+from support.decide.rule_world import Controller
 
 from trimtab_common.policy.schema import LoadPolicy
 from trimtab_controller.commands.explain_text import Style, format_explanation
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.size.demand import DemandEstimate
 from trimtab_controller.model.plan import DemandCalculation, ReplicaCapacity
+from trimtab_controller.model.replicas_state import RecentDemandState
 from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport
@@ -65,3 +70,22 @@ def test_explain_and_the_dashboard_have_the_same_demand_calculation():
     figures = {"unit": "tokens/s", "arriving": 8412.0, "margin": 1.2, "capacity": 1503.0, "replicas": 7}
     assert f"DEMAND\n  {summary}" in explanation(record)
     assert page["demand"] == record["demand"] == {**figures, "summary": summary}
+
+
+@pytest.mark.parametrize(
+    ("spec", "seen", "unit"),
+    [
+        pytest.param({}, {}, "requests/s", id="servers"),
+        pytest.param({"backlog": {"list": "tasks"}}, readings(), "tasks/s", id="workers"),
+    ],
+)
+def test_demand_and_capacity_are_in_the_unit_of_the_work(spec, seen, unit):
+    plan = Controller(policy(scaling=SCALING, **spec)).show([instance("a"), instance("b")], 2.0, **seen)
+    text = explanation(report(plan.capacity, plan.demand)[0])
+    assert f"20 {unit} arriving" in text
+    assert f"{unit} (a lower bound" in text
+
+
+def test_workers_that_count_tokens_keep_that_unit():
+    calculation = DemandCalculation("tokens/s", 8412.0, 1.2, 1503.0, 7)
+    assert DemandEstimate(None, "", RecentDemandState(), calculation=calculation).in_tasks().calculation == calculation

@@ -38,13 +38,13 @@ def test_plan_prints_the_change_with_its_reason_as_text_and_as_json(world, capsy
     printed = capsys.readouterr()
     assert printed.err == ""
     assert "10 -> 11" in printed.out
-    assert "below the policy's floor 11" in printed.out
+    assert "the policy allows no value below 11" in printed.out
 
     assert plan(world.settings(), as_json=True, clock=world.clock, skew=NO_SKEW) == 0
     changes = {one["policy"]: one["changes"] for one in json.loads(capsys.readouterr().out)["plans"]}
     (change,) = changes[world.chat]
     assert (change["field"], change["before"], change["after"]) == ("maxReplicas", 10, 11)
-    assert change["reason"] == "below the policy's floor 11"
+    assert change["reason"] == "the policy allows no value below 11"
 
 
 @pytest.mark.slow

@@ -35,11 +35,12 @@ def plan_scaling(
     obstacle = preconditions.first_obstacle(rules, view, sampled=is_sampled)
     is_blocked = view.scale is None or (obstacle is not None and not _may_raise_held_hpa(tick, state))
     holds = list_holds(tick, state, assessment, obstacle, is_adjusted=not is_blocked and view.hpa is not None)
+    demand = assessment.demand if view.policy.spec.backlog is None else assessment.demand.in_tasks()
     plan = replace(
         plan,
         hpa_name=rules.scaleTargetRef.name if view.hpa is None else view.hpa.name,
-        capacity=assessment.demand.capacity,
-        demand=assessment.demand.calculation,
+        capacity=demand.capacity,
+        demand=demand.calculation,
         hpa_seen=preconditions.hpa_fingerprint_to_store(view),
         desired_replicas=state.desired_replicas,
         holds=(*plan.holds, *holds),

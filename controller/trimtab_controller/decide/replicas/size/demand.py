@@ -1,6 +1,6 @@
 """The demand: the replicas that the arriving load needs. Every sizing method returns it in this form."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from trimtab_common.policy.scaling_section import Scaling
@@ -79,3 +79,10 @@ class DemandEstimate:
     def staying_replicas(self, rules: Scaling, *floors: Floor | None) -> int:
         """Return the replicas that the policy, the hold and these floors keep in any case."""
         return max(rules.min.floor, self.state.stabilized_replicas, *(floor.replicas for floor in floors if floor))
+
+    def in_tasks(self) -> DemandEstimate:
+        """Return the estimate with its reports in the unit of workers. A calculation in tokens stays as it is."""
+        calculation = self.calculation
+        if calculation is not None and calculation.unit == "requests/s":
+            calculation = replace(calculation, unit="tasks/s")
+        return replace(self, calculation=calculation, capacity=self.capacity and replace(self.capacity, unit="tasks/s"))

@@ -83,6 +83,13 @@ def test_the_minimum_rises_with_the_need_and_falls_in_steps_when_calm(current, s
     assert (move.after, code_of(move.held)) == (after, held)
 
 
+def test_a_bound_outside_its_range_is_not_explained_by_the_name_of_the_other_bound():
+    low_maximum = bounds.propose_max_replicas(RULES, 9, CALM, running=8, is_limiting=False)
+    high_minimum = bounds.propose_min_replicas(RULES, 13, CALM)
+    assert str(low_maximum.reason) == "the policy allows no value below 10"
+    assert str(high_minimum.reason) == "the policy allows no value above 12"
+
+
 def test_a_minimum_that_waits_for_calm_says_how_much_longer():
     assert bounds.propose_min_replicas(RULES, 8, replace(CALM, calm_seconds=70)).held.values == {"seconds": 230}
 
