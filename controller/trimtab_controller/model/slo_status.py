@@ -4,7 +4,7 @@ from dataclasses import asdict
 from typing import Any
 
 from trimtab_common.signals import ERRORS
-from trimtab_controller.model.objective import NO_LATENCY_TARGET, OLDEST_WAIT, Objective
+from trimtab_controller.model.objective import NO_LATENCY_TARGET, OLDEST_WAIT, WORKERS_NOT_LISTED, Objective
 from trimtab_controller.model.plan import ServiceLevel
 
 
@@ -20,8 +20,9 @@ def slo_status(level: ServiceLevel | None) -> tuple[str, str]:
         return "over", "; ".join(violations)
     latencies = [objective for objective in level.objectives if objective.name != ERRORS]
     is_measured = any(objective.measured is not None or objective.violated is not None for objective in latencies)
-    if not is_measured and level.missing:
-        return "unknown", _describe_oldest_wait(level) or "; ".join(level.missing)
+    missing = [gap for gap in level.missing if gap != WORKERS_NOT_LISTED]
+    if not is_measured and missing:
+        return "unknown", _describe_oldest_wait(level) or "; ".join(missing)
     if not latencies:
         return "unset", NO_LATENCY_TARGET
     if not is_measured:

@@ -15,6 +15,7 @@ from trimtab_controller.model.snapshot import NotAsked
 
 TARGET = {"latency": "1m"}
 FLOW = BacklogFlow(15.0, before=5, still_listed=2)
+TURNED_OVER = BacklogFlow(15.0, before=6, still_listed=0)
 ONLY_THE_WAIT = "covers only the wait in the broker"
 
 
@@ -38,6 +39,7 @@ def watched(minutes=2.0, **spec):
     [
         pytest.param(waited(45.0, 60.0), "kept", ONLY_THE_WAIT, id="on time"),
         pytest.param(waited(60.0, 75.0), "unknown", "60 to 75 s", id="the bounds enclose the target"),
+        pytest.param(waited(0.0, 75.0), "unknown", "a shorter `interval` narrows", id="the next step for a range"),
         pytest.param(waited(15.0, None), "unknown", "at least 15 s", id="it waited before the first reading"),
         pytest.param(waited(61.0, 76.0), "over", "oldest wait 61 to 76 s", id="late"),
         pytest.param(waited(0.0, None, listed=0), "unknown", "for an unknown time", id="waiting tasks may be hidden"),
@@ -56,6 +58,19 @@ def test_workers_without_metrics_are_judged_by_the_oldest_wait(fields, status, t
     actual, explanation = slo_status(watched().tick(bare_workers(), **fields).level)
     assert actual == status
     assert text in explanation
+
+
+@pytest.mark.parametrize(
+    ("fields", "status"),
+    [
+        pytest.param(readings(was_touched=False), ("idle", "no tasks"), id="idle"),
+        pytest.param(UNREADABLE, ("unknown", "backlog: NOPERM"), id="unreadable"),
+    ],
+)
+def test_unlisted_pods_are_a_gap_for_scaling_but_not_for_the_verdict(fields, status):
+    level = watched().tick([], instances_complete=False, **fields).level
+    assert slo_status(level) == status
+    assert "Kubernetes has not listed the workers' pods" in level.missing
 
 
 @pytest.mark.parametrize("was_touched", [None, False])
@@ -167,14 +182,22 @@ def test_full_workers_that_are_late_still_violate_the_slo():
                 "2/s arrive, 0.2/s leave"
             ),
         ),
-        (readings(3, flow=BacklogFlow(15.0, before=5, still_listed=0)), "3 waiting"),
+        (readings(3, flow=TURNED_OVER), "3 waiting; at least 0.2/s arrive, at least 0.4/s leave"),
+        (readings(0, flow=BacklogFlow(15.0, before=0, still_listed=0)), "0 waiting"),
+        (readings(5, flow=BacklogFlow(15.0, before=5, still_listed=5)), "5 waiting; 0/s arrive, 0/s leave"),
         (readings(1200, why_only_length="equal items"), "1,200 waiting; only the length is known: equal items"),
         (UNREADABLE, "not known: NOPERM"),
     ],
-    ids=["everything", "rates that may miss tasks", "only the length", "unreadable"],
+    ids=["everything", "rates that may miss tasks", "empty", "stuck", "only the length", "unreadable"],
 )
 def test_a_backlog_is_reported_with_what_is_known_of_it(fields, summary):
     assert backlog_report(fields["backlog"])["summary"] == summary
+
+
+@pytest.mark.parametrize(("flow", "rates"), [(FLOW, (0.2, 0.2)), (TURNED_OVER, (None, None))], ids=["exact", "bounds"])
+def test_only_exact_rates_are_reported_as_numbers(flow, rates):
+    report = backlog_report(readings(5, flow=flow)["backlog"])
+    assert (report["arriving_rps"], report["leaving_rps"]) == rates
 
 
 def test_a_policy_without_a_backlog_reports_none():

@@ -16,6 +16,7 @@ from trimtab_controller.model.objective import OLDEST_WAIT, Objective
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
 
 ONLY_THE_WAIT = "covers only the wait in the broker, because the workers report no task durations"
+NARROW_THE_RANGE = "a shorter `interval` narrows the range"
 STRANDED = (
     "{tasks} tasks were taken by a worker that is gone, probably because it was killed, and wait until the broker's "
     "timeout returns them; raise the pods' grace period or memory limit, or shorten that timeout"
@@ -113,7 +114,11 @@ def _judge_bounds(objective: Objective, least: float, history: BacklogHistory) -
         objective = replace(objective, upper_bound=most)
     if least > objective.target:
         return replace(objective, violated=True)
-    return replace(objective, violated=False) if most is not None and most <= objective.target else objective
+    if most is None:
+        return objective
+    if most <= objective.target:
+        return replace(objective, violated=False)
+    return replace(objective, note=f"{objective.note}; {NARROW_THE_RANGE}")
 
 
 def _doubt_unseen_tasks(objective: Objective, spec: Spec, history: BacklogHistory) -> Objective:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from trimtab_common.policy.schema import Spec
+from trimtab_controller.model.objective import WORKERS_NOT_LISTED
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.slots_state import SlotsState
 from trimtab_controller.model.snapshot import ServiceSnapshot, Unknown, known
@@ -39,7 +40,7 @@ def _describe_missing_data(service: ServiceSnapshot) -> Iterator[str]:
     elif isinstance(service.queue, Unknown):  # it includes the backlog, so it is unknown whenever that is
         yield f"queue: {service.queue.reason}"
     if not service.instances_complete:
-        yield "Kubernetes has not listed the workers' pods"
+        yield WORKERS_NOT_LISTED
     for name, reading in (("jobs", service.jobs), ("the gateways' reports", service.traffic)):
         if isinstance(reading, Unknown):
             yield f"{name}: {reading.reason}"

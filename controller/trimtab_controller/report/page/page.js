@@ -62,7 +62,8 @@ async function refresh() {
     draw();
     const answeredAt = data?.now;
     redrawAged = () => {
-      if (!data || place !== currentPlace()) return;
+      if (!data) return;
+      data.is_unreachable = true;
       data.now = answeredAt + (Date.now() - answered) / 1000;
       draw();
     };

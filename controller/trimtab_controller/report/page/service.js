@@ -24,7 +24,7 @@ function instances(service) {
 function verdict(service, now, hasProblems) {
   const scope = service.standing.text ? ` That ${service.standing.text}.` : "", measured = ago(service.data_at ?? service.at, now);
   const isBlind = service.dependencies.some((each) => each.system === "Prometheus" && each.is_down && each.seen_at > service.at);
-  if (isBlind || !isCurrent(service.at, now, service.interval)) return h("p", { id: "verdict" }, `The SLO was met ${measured}.${scope}`);
+  if (isBlind || service.is_unreachable || !isCurrent(service.at, now, service.interval)) return h("p", { id: "verdict" }, `The SLO was met ${measured}.${scope}`);
   return h("p", { id: "verdict", class: !hasProblems && "good" }, `${hasProblems ? "" : "No problems. "}The SLO is met.${scope} `, h("span", { class: "soft whole" }, `Measured ${measured}.`));
 }
 
