@@ -7,7 +7,8 @@ let filterText = "";
 function filterServices(services, textOf, redraw) {
   if (services.length < MIN_SERVICES_TO_FILTER && !filterText) return { matches: services, field: null };
   const words = filterText.toLowerCase().split(/\s+/).filter(Boolean);
-  const matches = services.filter((service) => words.every((word) => textOf(service).toLowerCase().includes(word)));
+  const hasEveryWord = (text) => words.every((word) => text.includes(word));
+  const matches = words.length ? services.filter((service) => hasEveryWord(textOf(service).toLowerCase())) : services;
   const input = (event) => { filterText = event.target.value; redraw(); };
   const field = h("div", { class: "filter", role: "search" },
     h("input", { id: "service-filter", type: "search", value: filterText, placeholder: "Filter services", "aria-label": "Filter services", autocomplete: "off", spellcheck: "false", input }),

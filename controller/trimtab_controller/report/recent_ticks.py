@@ -5,7 +5,7 @@ Ticks write it and the HTTP thread reads it without a lock: each value is replac
 
 from array import array
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import filterfalse
 from math import isnan, nan
@@ -281,7 +281,7 @@ class RecentTicks:
             **service.latest(),
             **self.problems.as_json(policy),
             "schedules": _upcoming_windows(service.policy, now),
-            "moves": [_change_as_json(*move) for move in reversed(service.changes.listed)],
+            "moves": list(_changes_as_json(service)),
             "gpu_pools": self.gpu_pools.as_json(policy),
             "past": _unpack_series(tuple(service.past)),
         }
@@ -295,7 +295,6 @@ def change_kind(what: str) -> str:
 def _summarize(service: PolicyHistory) -> dict[str, Any]:
     """Summarize a policy's last tick and last change for the overview, with fewer instances and columns."""
     latest = service.latest()
-    moves = service.changes.listed
     rows = latest.get("instances")
     if rows is not None:
         columns = ("instance", "state", "weight", "share", "latency")
@@ -303,8 +302,25 @@ def _summarize(service: PolicyHistory) -> dict[str, Any]:
             "instances": [{key: row[key] for key in columns} for row in rows[:MAX_CHARTED_INSTANCES]],
             "other_instances": {key: [row[key] for row in rows[MAX_CHARTED_INSTANCES:]] for key in ("weight", "share")},
             "count": len(rows),
+            "addresses": [row[key] for row in rows for key in ("instance", "endpoint") if row[key]],
         }
-    return {**latest, "move": _change_as_json(*moves[-1]) if moves else None}
+    return {**latest, "move": next(_changes_as_json(service), None)}
+
+
+def _changes_as_json(service: PolicyHistory) -> Iterator[dict[str, Any]]:
+    """Yield the recent changes, the newest first.
+
+    Small steps of a weight are not listed, so its last change also has the `current` weight, if a tick has followed.
+    """
+    last_tick_at = 0.0 if service.last is None else service.last.plan.at
+    weights = service.in_force.by_field()
+    seen_fields = set[str]()
+    for at, written, change in reversed(service.changes.listed):
+        row = _change_as_json(at, written, change)
+        if is_weight(change) and change.field not in seen_fields and at < last_tick_at:
+            row["current"] = weights.get(change.field)
+        seen_fields.add(change.field)
+        yield row
 
 
 def _change_as_json(at: float, written: bool, change: Change) -> dict[str, Any]:

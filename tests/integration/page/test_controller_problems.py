@@ -4,14 +4,15 @@ from dataclasses import replace
 
 import pytest
 import structlog
-from support.decide.decide_world import instance, policy, published, snapshot
+from support.decide.backlog_world import SCALING, readings
+from support.decide.decide_world import hpa, instance, policy, published, scale, snapshot
 from support.gpu_pool_ticks import play
 
 from lab.clock import VirtualClock
 from trimtab_common.errors import Fault
 from trimtab_common.policy.store import PolicySet, PolicyStore
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.backlog import BacklogView
+from trimtab_controller.model.backlog import BacklogFlow, BacklogView
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Known, Snapshot, Unknown
@@ -48,6 +49,7 @@ class Dashboard:
         self.browser = browser
         self.clock = VirtualClock(1_700_000_000.0)
         self.history = RecentTicks(self.clock)
+        self.policy = POLICY
         self.history.keep([POLICY])
         self._reporter = TickReporter(structlog.get_logger(), Metrics(self.history), Health(15.0), ())
         self._state = PolicyState()
@@ -58,7 +60,7 @@ class Dashboard:
         self.clock.advance(15)
         at = self.clock.time()
         service = snapshot(servers, at=at, **{"published": published(6), **seen})
-        plan, self._state = decide(POLICY, service, self._state)
+        plan, self._state = decide(self.policy, service, self._state)
         plans = apply_outcomes([plan], outcomes)
         self._reporter.explain(TickReport(at, Snapshot(at, {KEY: service}, problems), plans, outcomes, acted={KEY}))
 
@@ -201,6 +203,21 @@ def test_a_large_change_of_weights_is_among_the_recent_changes(dashboard):
     assert "weight a 50 % →" in dashboard.open(KEY).partition("Recent changes")[2]
 
 
+def test_the_last_change_of_a_weight_has_the_current_weight_after_a_gradual_return(dashboard):
+    dashboard.tick(TWO, published=Unknown("not read"))
+    for server in [instance("a", rate=5.0, cpu=0.95, latency=0.6)] * 8 + [instance("a")] * 40:
+        dashboard.tick([server, instance("b")], published=Unknown("not read"))
+    card = dashboard.open("")
+    dashboard.open(KEY)
+    weights = dashboard.each("#servers td:nth-child(3)", "node.textContent")
+    changes = dashboard.each("#changes td:nth-child(2)", "node.textContent")
+    newest, *older = (change for change in changes if change.startswith("weight a "))
+    assert newest.endswith(f", now {weights[0]}")
+    assert older
+    assert not any("now" in change for change in older)
+    assert changes[0] in card
+
+
 def test_servers_keep_their_rows_and_the_focus_while_their_weights_change(dashboard):
     def tick(period):
         slow = {"rate": 5.0, "cpu": 0.95, "latency": 0.15}
@@ -233,6 +250,47 @@ def test_a_filter_narrows_the_list_and_outlasts_a_refresh_and_a_reload(dashboard
     dashboard.browser.evaluate("document.getElementById('service-filter').select()")
     dashboard.browser.type("<b>.*(")
     assert "0 of 31 shown" in dashboard.text()
+
+
+def test_the_filter_finds_states_and_the_addresses_of_healthy_servers(dashboard):
+    observed = OTHERS[0].model_copy(update={"spec": policy(mode="observe", routing={}).spec})
+    dashboard.history.keep([POLICY, observed, *OTHERS[1:]])
+    servers = [instance(f"pod-{number}", endpoint=f"http://10.0.0.{number}:8000") for number in range(60)]
+
+    def find(words):
+        dashboard.browser.evaluate("document.getElementById('service-filter').select()")
+        dashboard.browser.type(words)
+        return dashboard.each(".service", "node.id.slice(3)")
+
+    dashboard.tick(servers)
+    dashboard.open("")
+    expected = {"10.0.0.9:8000": [KEY], "pod-9": [KEY], "SLO met": [KEY], "serving": [KEY], "violated": []}
+    assert {words: find(words) for words in expected} == expected
+    assert find("observe") == [observed.key]
+
+    dashboard.tick([instance(name, latency=2.0) for name in "ab"])
+    dashboard.refresh()
+    expected = {"violated": [KEY], "SLO met": []}
+    assert {words: find(words) for words in expected} == expected
+
+
+@pytest.mark.parametrize("is_scrolled_away", [False, True], ids=["in view", "out of view"])
+def test_a_reload_restores_the_last_focus_only_if_it_is_in_view(dashboard, is_scrolled_away):
+    browser = dashboard.browser
+    dashboard.history.keep([POLICY, *OTHERS])
+    dashboard.open("")
+    browser.evaluate(f"document.getElementById('to-{KEY}').focus()")
+    browser.press("Enter")
+    browser.wait_for("document.getElementById('back') !== null")
+    browser.evaluate("history.back()")
+    browser.wait_for(f"document.activeElement.id === 'to-{KEY}'")
+    last_card = f"to-{OTHERS[-1].key}"
+    browser.evaluate(f"document.getElementById('{last_card}').focus()")
+    if is_scrolled_away:
+        browser.evaluate("scrollTo(0, 900)")
+
+    browser.reload()
+    assert browser.evaluate("document.activeElement.id") == ("" if is_scrolled_away else last_card)
 
 
 @BOTH_PAGES
@@ -307,3 +365,24 @@ def test_a_readable_backlog_does_not_make_old_metrics_look_live(dashboard):
     without_metrics = [replace(server, signals={}) for server in TWO]
     dashboard.tick(without_metrics, backlog=Known(BacklogView(listed=9)), metrics_problem="connection refused")
     assert "Stale data: the last metrics are from 16 s ago" in dashboard.open(KEY)
+
+
+def test_without_prometheus_the_list_proves_a_violation_and_the_demand_is_called_old(dashboard):
+    dashboard.policy = policy(backlog={"list": "tasks"}, slo={"latency": "1m"}, scaling=SCALING)
+    dashboard.history.keep([dashboard.policy])
+    cluster = {"hpa": hpa(), "scale": scale(2)}
+    for _ in range(8):
+        dashboard.tick(TWO, **cluster, **readings(oldest_wait_seconds=0.0, max_wait_seconds=0.0))
+    text = dashboard.open(KEY)
+    assert "demand 20 tasks/s arriving" in text
+    assert "requests/s" not in text
+
+    late = readings(90, flow=BacklogFlow(15.0, 80, 75), oldest_wait_seconds=75.0, max_wait_seconds=90.0)
+    without_metrics = [replace(server, signals={}) for server in TWO]
+    problems = (Problem("Prometheus", "connection refused"),)
+    dashboard.tick(without_metrics, problems=problems, metrics_problem="connection refused", **cluster, **late)
+    text = dashboard.open(KEY)
+    assert "Stale data: the last metrics are from 16 s ago" in text
+    assert "oldest wait 75 s to 90 s violated" in text
+    assert "SLO not measured" not in text
+    assert "demand, from earlier data" in text

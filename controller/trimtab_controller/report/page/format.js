@@ -27,6 +27,7 @@ function change(move) {
   const rounded = (value) => (typeof value === "number" && !Number.isInteger(value) ? Number(value.toPrecision(3)) : value);
   const share = percent(move.before) === percent(move.after) ? (value) => `${Number((value * 100).toPrecision(3))} %` : percent;
   const show = (value) => (!known(value) ? "none" : move.field.startsWith("weight ") ? share(value) : rounded(value));
-  return `${move.field} ${show(move.before)} → ${show(move.after)}`;
+  const hasDrifted = "current" in move && percent(move.current ?? 0) !== percent(move.after ?? 0);
+  return `${move.field} ${show(move.before)} → ${show(move.after)}${hasDrifted ? `, now ${show(move.current)}` : ""}`;
 }
 const describeMove = (move) => `${move.written ? "" : "not applied: "}${change(move)}`;

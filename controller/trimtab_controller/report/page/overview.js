@@ -35,12 +35,20 @@ function fleetSummary(cards) {
   return h("p", { class: "summary soft" }, counts.filter(Boolean).join(", "));
 }
 
+// Return what the filter searches: a service's name, its states, and its servers. A note's advice would match too much.
+function searchText({ service, notes }) {
+  const titles = [...notes, ...notesOf(service)].map((note) => note.is);
+  const states = [service.standing?.is === "kept" && "SLO met", service.mode === "observe" && "observe only"];
+  const serverStates = (service.instances ?? []).map((row) => row.state);
+  return [service.policy, ...titles, ...states, ...serverStates, ...(service.addresses ?? [])].filter(Boolean).join(" ");
+}
+
 function overview(data) {
   document.title = "Trimtab";
   const cards = data.services.map((service) => ({ service, notes: cardNotes(service, data) }));
   cards.sort((a, b) => severity(b.service, b.notes) - severity(a.service, a.notes) || byName(a.service.policy, b.service.policy));
   const hasPolicies = cards.length || Object.keys(data.elsewhere).length;
-  const { matches, field } = filterServices(cards, ({ service }) => service.policy, draw);
+  const { matches, field } = filterServices(cards, searchText, draw);
   return [noteList(controllerNotes(data)), hasPolicies ? fleetSummary(cards) : h("p", {}, "There are no active policies."), field,
     ...matches.map(({ service, notes }) => serviceCard(service, notes, data.now)), ...data.gpu_pools.map(gpuPoolPanel), ...elsewhere(data.elsewhere)];
 }
