@@ -216,6 +216,8 @@ def test_the_last_change_of_a_weight_has_the_current_weight_after_a_gradual_retu
     assert older
     assert not any("now" in change for change in older)
     assert changes[0] in card
+    still_holds = "change({ field: 'weight a', before: 0.5, after: 0.3, current: 0.301 })"
+    assert dashboard.browser.evaluate(still_holds) == "weight a 50 % → 30 %"
 
 
 def test_servers_keep_their_rows_and_the_focus_while_their_weights_change(dashboard):

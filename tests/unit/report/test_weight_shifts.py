@@ -2,6 +2,7 @@
 
 import pytest
 import structlog
+from support.decide.decide_world import policy
 
 from trimtab_controller.model.plan import Change, EndpointState, Plan, Publish, RankedEndpoint
 from trimtab_controller.model.reason import Code
@@ -9,9 +10,19 @@ from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.recent_ticks import RecentTicks
 from trimtab_controller.report.tick_reporter import TickReporter
 
-KEY = "models/web"
+POLICY = policy(routing={})
+KEY = POLICY.key
+
+
+def ranking(percents):
+    rows = tuple(
+        RankedEndpoint("", name, 1, percent / 100, EndpointState.SERVING, 1.0, None, None, None, Code.Panic())
+        for name, percent in zip("abcdefgh", percents, strict=False)
+    )
+    return Publish(rows, None, False, 60.0)
 
 
 def report(rankings, last_changes=(), interval_seconds=15):
@@ -20,12 +31,8 @@ def report(rankings, last_changes=(), interval_seconds=15):
         reporter = TickReporter(structlog.get_logger(), Metrics(), Health(15.0), ())
         for number, percents in enumerate(rankings, start=1):
             at = number * interval_seconds
-            rows = tuple(
-                RankedEndpoint("", name, 1, percent / 100, EndpointState.SERVING, 1.0, None, None, None, Code.Panic())
-                for name, percent in zip("abcdefgh", percents, strict=False)
-            )
             changes = last_changes if number == len(rankings) else ()
-            plan = Plan(KEY, at, Publish(rows, None, False, 60.0), changes=changes)
+            plan = Plan(KEY, at, ranking(percents), changes=changes)
             snapshot = Snapshot(at, {KEY: ServiceSnapshot(KEY, at, ())})
             reporter.explain(TickReport(at, snapshot, (plan,), acted=frozenset({KEY})))
     moves = reporter.metrics.history.services[KEY].changes.listed
@@ -86,3 +93,17 @@ def test_the_weights_of_a_large_fleet_do_not_push_out_the_limit():
     weights = (Change(f"weight s{number}", 0.01, 0.02, Code.Panic()) for number in range(100))
     rows, _ = report([(50, 50)], (Change("limit", 8, 4, Code.Panic()), *weights))
     assert (rows[-1], len(rows)) == (("limit", 8, 4), 51)
+
+
+def test_only_a_weight_that_a_tick_has_followed_has_its_current_value():
+    history = RecentTicks()
+    history.keep([POLICY])
+    changes = (Change("minReplicas", 1, 2, Code.Panic()), Change("weight a", 0.5, 0.4, Code.Panic()))
+    for plan in (Plan(KEY, 15, ranking((40, 60)), changes=changes), Plan(KEY, 30, ranking((45, 55)))):
+        history.add(TickReport(plan.at, Snapshot(plan.at, {KEY: ServiceSnapshot(KEY, plan.at, ())}), (plan,)))
+    added = Change("weight c", None, 0.1, Code.Panic())
+    history.services[KEY].add_republish(Plan(KEY, 35, ranking((40, 50, 10)), changes=(added,)))
+
+    moves = history.service(KEY, 35)["moves"]
+    assert len(moves) == 3
+    assert {move["field"]: move["current"] for move in moves if "current" in move} == {"weight a": 0.45}
