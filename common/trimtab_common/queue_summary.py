@@ -1,7 +1,7 @@
 """A request queue's figures, as `trimtab queue` and both dashboards show them. It has no clock and does no I/O."""
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from trimtab.queue import Discontinuity, Inspection, Window, between
@@ -12,6 +12,10 @@ MIN_SAMPLE_SECONDS = 1.0
 """The least time between two kept readings, which bounds memory however often a dashboard asks."""
 MIN_COMPLETIONS = 10
 """Completions that make a measurement. With fewer, it comes sooner and is more often wrong."""
+IDLE_SECONDS = 10.0
+"""After this long without work, new work is measured by itself. Less restarts the measurement under light traffic."""
+OVERDUE_FACTOR = 4.0
+"""Once all running jobs have taken this multiple of the mean, it predicts nothing. Less gives up on uneven jobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +90,8 @@ class QueueMeter:
     def _add(self, policy: str, queue: str, seen: Inspection) -> Window | None:
         """Keep a reading, and return what happened since the oldest one that is recent and comparable."""
         readings = self._readings.setdefault((policy, queue), deque())
+        if _ends_idle_period(seen, readings):
+            readings.clear()
         while readings and seen.at - readings[0].at > WINDOW_SECONDS:
             readings.popleft()
         window = between(readings[0], seen) if readings else None
@@ -95,6 +101,26 @@ class QueueMeter:
         if not readings or seen.at - readings[-1].at >= MIN_SAMPLE_SECONDS:
             readings.append(seen)
         return window
+
+
+def _has_work(seen: Inspection) -> bool:
+    """Return whether a request runs, or could."""
+    return bool(seen.waiting or seen.in_flight)
+
+
+def _ends_idle_period(seen: Inspection, readings: Sequence[Inspection]) -> bool:
+    """Return whether work has arrived after a pause, which would dilute its rate."""
+    if not readings or not _has_work(seen) or _has_work(readings[-1]):
+        return False
+    starts = readings[-1].counters.starts
+    idle_since = min(each.at for each in readings if not _has_work(each) and each.counters.starts == starts)
+    return seen.at - idle_since >= IDLE_SECONDS
+
+
+def _are_jobs_overdue(seen: Inspection) -> bool:
+    """Return whether even the latest running job has taken far longer than the mean, as on a server that hangs."""
+    least_seconds = min((job.seconds for job in seen.running), default=0.0)
+    return least_seconds * seen.counters.completions > OVERDUE_FACTOR * seen.counters.service_seconds
 
 
 def _find_throughput(seen: Inspection, window: Window | None) -> tuple[float | None, bool]:
@@ -114,4 +140,6 @@ def _find_throughput(seen: Inspection, window: Window | None) -> tuple[float | N
             return window.completions_per_second, False
         if contradicts_estimate:
             return None, False
+    if _are_jobs_overdue(seen):
+        return None, False
     return estimate, estimate is not None

@@ -3,14 +3,24 @@
 import pytest
 
 from trimtab.queue import Counters, Inspection
+from trimtab.queue.counters import Running
 from trimtab_common.queue_summary import QueueMeter
 
 
-def reading(at, *, waiting=90, running=10, completions=0, job_seconds=5.0, limit=10, released=0, since=1.0):
+def reading(at, *, waiting=90, running=10, completions=0, job_seconds=5.0, limit=10, released=0, since=1.0, ages=()):
     counters = Counters(
-        completions=completions, service_seconds=completions * job_seconds, released=released, since=since
+        starts=completions + released + running,
+        completions=completions,
+        service_seconds=completions * job_seconds,
+        released=released,
+        since=since,
     )
-    return Inspection(at, limit, waiting, 0, running, running, 0, 0.0, counters)
+    jobs = tuple(Running("job", "host", 1, 1, seconds) for seconds in ages)
+    return Inspection(at, limit, waiting, 0, running, running, 0, 0.0, counters, jobs)
+
+
+def idle(at, completions=0):
+    return reading(at, waiting=0, running=0, completions=completions)
 
 
 CASES = {
@@ -25,6 +35,17 @@ CASES = {
     "paused": ([reading(0), reading(10, completions=40, limit=0)], 4.0, False, None),
     "empty": ([reading(0, waiting=0, running=0)], None, False, 0.0),
     "Redis was reset": ([reading(0, completions=500), reading(10, since=2.0)], None, False, None),
+    "a lone job hangs": ([reading(at, running=1, completions=6, ages=[at]) for at in (0, 21)], None, False, None),
+    "one job hangs beside another": ([reading(0, waiting=8, running=2, completions=6, ages=[300, 1])], 0.4, True, 25.0),
+    "an idle minute does not count": (
+        [
+            *map(idle, range(0, 60, 2)),
+            reading(60, waiting=29, running=1),
+            reading(70, waiting=19, running=1, completions=10),
+        ],
+        *(1.0, False, 20.0),
+    ),
+    "a short pause counts": ([idle(0), idle(18, completions=18), reading(20, completions=20)], 1.0, False, 100.0),
     "only the last minute counts": (
         [reading(0), reading(30, completions=900), reading(80, completions=950)],
         *(1.0, False, 100.0),
