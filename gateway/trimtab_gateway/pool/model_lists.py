@@ -89,11 +89,14 @@ class ModelLists:
         self._has_new_members.set()
 
     def on_availability(self) -> None:
-        """Look again at the servers that could not be recognised, or whose models were still loading."""
+        """Look again at the servers that could not be recognised or read, or whose models were still loading."""
         self.on_members()
         for endpoint, server in self._servers.items():
-            if server.search.error and not self._pool.members.by_endpoint[endpoint].health.probe_error:
+            if self._pool.members.by_endpoint[endpoint].health.probe_error:
+                continue
+            if server.search.error:
                 server.search.attempts_left = SIGNATURE_ATTEMPTS
+            if server.error or server.search.error:  # its retries may have ended while it was down
                 server.failures = 1
                 self._may_be_due.set()
         if any(profile.listing and profile.ready for profile in self._pool.models.profiles):

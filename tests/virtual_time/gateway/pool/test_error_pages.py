@@ -356,3 +356,19 @@ def test_a_plain_server_without_pages_does_not_turn_a_404_into_a_503(play):
         assert look_up_unlisted_model(world) is None
 
     play({A: LLAMA, B: ONLY_POST}, scene)
+
+
+@pytest.mark.parametrize("pages", [LLAMA, FASTAPI], ids=["an LLM", "a plain server"])
+def test_a_server_that_is_back_after_a_long_outage_has_no_problem_without_any_request(play, pages):
+    async def scene(world):
+        await world.after(1)
+        service = next(each for each in world.directory if each.pool.members.server_at(B))
+        world.servers[B] = STOPPED
+        service.discovery.refresh()
+        await world.after(135)
+        assert service.describe()[1] == [f"http://{B} is down ({REFUSED})"]
+        world.servers[B] = pages
+        await world.after(5)
+        assert service.describe()[1] == []
+
+    play({A: llm("other"), B: pages}, scene)
