@@ -10,6 +10,8 @@ from trimtab_gateway.standalone.urls import LOOPBACK, Address
 
 DASHBOARD_PATH = "/trimtab"
 METRICS_PATH = "/metrics"
+DASHBOARD_MOVED = "The dashboard is not on this port. Open /trimtab/ at the address of --metrics-listen.\n"
+"""It leaves out the address, which the clients of this port are not meant to know."""
 _STATUS_CLUSTER = "status"
 _IS_GET = {"name": ":method", "string_match": {"exact": "GET"}}
 
@@ -47,23 +49,34 @@ def adapt_config(config: EnvoyConfig, addresses: Addresses) -> None:
         config.clusters.append({"name": _STATUS_CLUSTER, "connect_timeout": "1s", "load_assignment": assignment})
         for manager in config.connection_managers:
             _add_status_routes(manager, has_api_keys=config.has_api_keys)
+    else:
+        for manager in config.connection_managers:
+            _add_moved_dashboard_route(manager)
 
 
 def _add_status_routes(connection_manager: Any, *, has_api_keys: bool) -> None:
     """Send GET requests for the metrics and the dashboard to their HTTP server, past all filters but the key check."""
-    filters = {entry["name"]: DISABLED for entry in connection_manager["http_filters"][:-1]}
     matches = {METRICS: {"path": METRICS_PATH}, DASHBOARD: {"path_separated_prefix": DASHBOARD_PATH}}
     routes = []
     for grant, match in matches.items():
-        route = {
-            "match": {**match, "headers": [_IS_GET]},
-            "route": {"cluster": _STATUS_CLUSTER},
-            "typed_per_filter_config": dict(filters),
-        }
+        route = _unfiltered_route(connection_manager, match, route={"cluster": _STATUS_CLUSTER})
         if has_api_keys:
             protect_status_route(route, grant)
         routes.append(route)
     connection_manager["route_config"]["virtual_hosts"][0]["routes"][:0] = routes
+
+
+def _add_moved_dashboard_route(connection_manager: Any) -> None:
+    """Answer for the dashboard's path, which is no model server's. Unlike that, `/metrics` may be."""
+    response = {"status": 404, "body": {"inline_string": DASHBOARD_MOVED}}
+    route = _unfiltered_route(connection_manager, {"path_separated_prefix": DASHBOARD_PATH}, direct_response=response)
+    connection_manager["route_config"]["virtual_hosts"][0]["routes"].insert(0, route)
+
+
+def _unfiltered_route(connection_manager: Any, match: dict[str, str], **action: Any) -> dict[str, Any]:
+    """Build a route for GET requests that skips all filters."""
+    filters = {entry["name"]: DISABLED for entry in connection_manager["http_filters"][:-1]}
+    return {"match": {**match, "headers": [_IS_GET]}, **action, "typed_per_filter_config": filters}
 
 
 def _on_loopback(cluster: str, port: int) -> dict[str, Any]:

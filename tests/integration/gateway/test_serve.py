@@ -18,6 +18,7 @@ from support.pages import PAGES, ROOT, shown
 
 from lab.ports import free_port
 from lab.serve import TRIMTAB, Serve
+from trimtab_gateway.standalone.envoy_config import DASHBOARD_MOVED
 
 
 @pytest.fixture
@@ -134,6 +135,16 @@ def test_the_metrics_and_the_dashboard_are_at_the_gateways_url_unless_they_have_
     gateway = serve(fleet, server, f"--metrics-listen=127.0.0.1:{port}")
     assert get(gateway, "/metrics").json()["server"] == "one"
     eventually(lambda: f"http://127.0.0.1:{port}/trimtab/" in gateway.output())
+
+
+def test_the_main_port_says_where_the_dashboard_has_moved_and_counts_no_request(fleet):
+    port = free_port()
+    gateway = serve(fleet, fleet.server("one"), f"--metrics-listen=127.0.0.1:{port}")
+    for path in ("/trimtab", "/trimtab/", "/trimtab/services"):
+        response = get(gateway, path)
+        assert (response.status_code, response.text) == (404, DASHBOARD_MOVED)
+    (service,) = requests.get(f"http://127.0.0.1:{port}/trimtab/services", timeout=PATIENCE_SECONDS).json()["services"]
+    assert service["totals"] == {"requests": 0, "failed": 0, "refused": 0}
 
 
 def test_instances_that_share_redis_keep_one_concurrency_limit(fleet):
