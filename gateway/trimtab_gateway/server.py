@@ -227,6 +227,7 @@ def _log_changes(picker: Picker, earlier: dict[str, StatusLog], now: float) -> d
     for service in picker.directory.all_services:
         status_logs[service.policy] = status_log = earlier.get(service.policy) or StatusLog(service.policy)
         status_log.update(*service.describe(), now)
+        service.hang_log.update(service.describe_hang(), now)
         for problem in service.find_unenforced():
             picker.warn_once(f"{service.policy}: {problem}")
         for notice in filter(None, (service.take_swap_notice(), service.take_slots_advice())):

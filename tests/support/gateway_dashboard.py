@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 import requests
 from prometheus_client.parser import text_string_to_metric_families
 from support.eventually import PATIENCE_SECONDS
-from support.gateway_pools import Pools, answer
+from support.gateway_pools import Pools, answer, endpoint
 
 from lab.clock import VirtualEventLoop
 from trimtab_gateway.metrics.collector import serve_metrics
@@ -68,6 +68,11 @@ class Dashboard(Pools):
         answer(facts.assignment, status)
         request.model = model
         service.outcomes.record(request, facts, now)
+
+    def restart(self, service, number):
+        """Give a server a new record, as when it has become ready again."""
+        del service.pool.members.by_endpoint[endpoint(number)]
+        service.pool.update()
 
     def attempt_job(self, service, status):
         """Run one attempt of a stored job."""

@@ -11,6 +11,7 @@ GATEWAY_SERIES = {
     "trimtab_gateway_wait_seconds_bucket": {"policy", "le"},
     "trimtab_gateway_wait_seconds_count": {"policy"},
     "trimtab_gateway_refused_total": {"policy", "reason"},
+    "trimtab_gateway_hung": {"policy"},
     "trimtab_gateway_late_total": {"policy"},
     "trimtab_gateway_admission_shared": {"policy"},
     "trimtab_gateway_unrouted_total": {"reason"},

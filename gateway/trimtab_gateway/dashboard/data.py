@@ -99,11 +99,17 @@ class DashboardData:
         loads = [{"in_flight": in_flight.get(server, 0)} for server in servers]
         if window.counted and latest.counted:
             shared = _describe_shared(service, latest.counted, latest.seconds)
-            loads = describe_shared_load(service, servers, window.counted, window.seconds, self._clock.monotonic())
+            replaced = self._history.read_replaced_servers(service)
+            now = self._clock.monotonic()
+            loads = describe_shared_load(
+                service, servers, window.counted, replaced, window_seconds=window.seconds, now=now
+            )
+        hang = _describe_hang(service, tenant)
         return {
             "tenant": tenant,
             "window_seconds": window.seconds,
-            "problems": [*_list_problems(service, tenant, unidentified), *_list_unanswered(window)],
+            "hang": hang,
+            "problems": [*_list_problems(service, tenant, unidentified), *([] if hang else _list_unanswered(window))],
             "queue": _describe_queue(service.hold_queue, window, viewer),
             "sent": counts.requests,
             "failures": _select_failures(counts.results),
@@ -158,8 +164,15 @@ def _list_problems(service: Service, tenant: str | None, unidentified: Collectio
     return [*of_servers, *service.combiner.list_problems(tenant), *([HIDDEN_PROBLEM] if has_hidden else [])]
 
 
+def _describe_hang(service: Service, tenant: str | None) -> dict[str, str] | None:
+    """Describe a service's hang. If it has no server that is up, that is the cause, and is reported instead."""
+    report = service.describe_hang(has_counts=tenant is None)
+    is_up = any(server.tier < Tier.DOWN for server in service.pool.servers)
+    return report._asdict() if report and (is_up or service.pool.members.is_asleep) else None
+
+
 def _list_unanswered(window: Window) -> list[str]:
-    """Return the problem of clients that gave up, which is all that shows if every server hangs."""
+    """Return the problem of clients that gave up."""
     if not (unanswered := window.requests.results[Failure.UNANSWERED]):
         return []
     return [f"{unanswered:,} of {window.requests.requests:,} recent requests got no answer before their client left"]

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from trimtab_gateway.dashboard.traffic import Sample, TrafficSummary, Window, measure_traffic, read_sample
+from trimtab_gateway.scheduling.metrics import NO_REQUESTS, ServerMetrics, metrics_of
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.outcomes import Outcomes
 from trimtab_gateway.services.request_counts import Period, RequestCounts, sum_periods
@@ -99,6 +100,15 @@ class History:
             return Window(self._clock.monotonic() - first.at, sum_periods(periods, tenant), counted)
 
         return read_since(0), read_since(-2)
+
+    def read_replaced_servers(self, service: Service) -> list[tuple[str, ServerMetrics]]:
+        """Return the endpoints of the records that a restart has ended, with what they counted in the last minute."""
+        samples = [each.samples[service] for each in self._snapshots if service in each.samples]
+        known = {engine.server for sample in samples for engine in sample.engines}
+        first = self._snapshots[0].samples.get(service)
+        before = first.servers if first else {}
+        replaced = known.difference(service.pool.members.by_endpoint.values())
+        return [(each.endpoint, metrics_of(each).since(before.get(each, NO_REQUESTS))) for each in replaced]
 
     def read_totals(self, service: Service, tenant: str | None) -> RequestCounts:
         """Return the counts since the gateway's start."""

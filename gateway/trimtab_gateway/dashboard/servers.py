@@ -11,7 +11,7 @@ from trimtab_gateway.engines.reading import EngineReading
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.load import load_of, load_of_engine
 from trimtab_gateway.pool.server import Server, Tier
-from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram
+from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, ServerMetrics
 from trimtab_gateway.services.request_counts import SUCCEEDED, RequestCounts
 from trimtab_gateway.services.service import Service
 
@@ -45,11 +45,26 @@ def describe_servers(service: Service, servers: Iterable[Server], counts: Reques
 
 
 def describe_shared_load(
-    service: Service, servers: Iterable[Server], counted: Sample, window_seconds: float, now: float
+    service: Service,
+    servers: Iterable[Server],
+    counted: Sample,
+    replaced: Iterable[tuple[str, ServerMetrics]],
+    *,
+    window_seconds: float,
+    now: float,
 ) -> list[dict[str, Any]]:
-    """Describe each server's load, models and speed, which all tenants and models have a part in."""
+    """Describe each server's load, models and speed, which all tenants and models have a part in.
+
+    Args:
+        replaced: what each endpoint counted before a restart, so that its times cover the same requests as its share.
+    """
     slowdowns = service.pool.slowdowns(now) if service.pool.settings.prefix_aware else {}
     recent = {server: counted.servers.get(server, NO_REQUESTS) for server in servers}
+    by_endpoint = {server.endpoint: server for server in recent}
+    for endpoint, earlier in replaced:
+        if server := by_endpoint.get(endpoint):
+            recent[server] = recent[server].copy()
+            recent[server].add_times(earlier)
     return [
         {
             "description": server.description,

@@ -206,6 +206,11 @@ class EngineState:
         return next(iter(self._unstarted), None)
 
     @property
+    def oldest_sent_at(self) -> float:
+        """When the oldest of this gateway's open generation requests was sent; infinite if it has none."""
+        return min((sent.sent_at for sent in self._sent), default=inf)
+
+    @property
     def work_bytes(self) -> float:
         """The uncached prompt bytes that all gateways have in flight."""
         return self._stats.work + self._stats.shared_work

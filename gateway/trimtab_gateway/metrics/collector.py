@@ -221,6 +221,8 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     text = "Prompts of a decode service, by whether a prefill server has processed them, or why not."
     yield _labelled("prefills", text, "outcome", services, lambda s: s.prefill.outcomes if s.prefill else {})
     yield _servers_by_health(services)
+    text = "1 from when no request or job is answered for unusually long, until one succeeds."
+    yield _gauge("hung", text, services, lambda s: s.outcomes.hang.since is not None)
     text = "Periods in which the picker could not keep up. Add gateways, or use --balancer=envoy."
     yield _counter("overloads", text, services, lambda s: s.overloads)
     text = "1 while Envoy balances the service by itself. Only Envoy's cluster `direct` counts those requests."

@@ -3,12 +3,15 @@
 from collections.abc import Callable, Collection, Container, Sequence
 from functools import partial
 from itertools import islice
+from math import inf
 
 from trimtab._clock import Clock
 from trimtab.balancer.shared_state import SharedState
+from trimtab_gateway.pool.hang import Hang
 from trimtab_gateway.pool.health import NOT_PROBED, STALL_MEMORY_SECONDS, Health, HealthState
 from trimtab_gateway.pool.members import Members
 from trimtab_gateway.pool.server import Engine, Server, Tier
+from trimtab_gateway.pool.waits import find_waits
 from trimtab_gateway.runtime.lag import Lag
 
 MAX_PEERS = 8
@@ -20,6 +23,7 @@ class FleetHealth:
 
     Attributes:
         has_had_trials: whether a failing server has ever been due for a trial. Until then, routing skips that check.
+        hang: whether no server answers. It affects no tier.
         lag: how far the picker is behind.
         on_availability: called when a server has gone down or come back.
         on_suspicion: called when a server needs a probe.
@@ -35,6 +39,7 @@ class FleetHealth:
         self._stalled_at = 0.0
         self._neighbours: Sequence[FleetHealth] = ()
         self.has_had_trials = False
+        self.hang = Hang()
         self.lag = Lag()
         self.on_availability: Callable[[], None] = lambda: None
         self.on_suspicion: Callable[[Server], None] = lambda _: None
@@ -112,6 +117,11 @@ class FleetHealth:
                 self.update(server, now)
                 if name not in earlier:
                     self.suspect(server)
+
+    def check_hang(self, target_seconds: float, now: float) -> None:
+        """Find out whether the whole pool has gone silent, given its latency target."""
+        self.hang.record_output(max((engine.state.progressed_at for engine in self._members.engines), default=-inf))
+        self.hang.check(find_waits(self._members.servers), target_seconds, now)
 
     def update(self, server: Server, now: float) -> None:
         """Derive a server's health state and tier from the latest evidence."""

@@ -70,6 +70,16 @@ class Progress:
         """When the latest request was sent that has got a successful response."""
         return max((each.sent_at for each in self._answered), default=-inf)
 
+    @property
+    def oldest_open(self) -> Attempt | None:
+        """The request that has waited longest for its response."""
+        return next(iter(self._open), None)
+
+    @property
+    def open_count(self) -> int:
+        """The requests whose response has not begun."""
+        return len(self._open)
+
     def silent_seconds(self, now: float) -> float:
         """Return how long a client has been waiting without the server answering anyone."""
         return now - max(next(iter(self._open)).sent_at, self.answered_at) if self._open else 0.0

@@ -13,6 +13,7 @@ from trimtab_gateway.engines.reading import Reading, combine
 from trimtab_gateway.engines.speed import DEFAULT_SECONDS_PER_BYTE, Speeds
 from trimtab_gateway.engines.state import EngineState
 from trimtab_gateway.pool.address import NO_UPSTREAM
+from trimtab_gateway.pool.hang import Hang
 from trimtab_gateway.pool.health import Health
 from trimtab_gateway.pool.identify import Inspection
 from trimtab_gateway.pool.life_cycle import DRAIN_SECONDS, PendingResults, ServerDrain, Startup
@@ -46,6 +47,8 @@ class Tier(IntEnum):
 
 class PoolHealth(Protocol):
     """The part of `FleetHealth` that a request uses to report on its server, and to compare it with others."""
+
+    hang: Hang
 
     def suspect(self, server: Server) -> None:
         """Have a server probed."""

@@ -14,6 +14,9 @@ from trimtab_gateway.pool.poll_schedule import ACTIVE_SECONDS, is_in_use
 from trimtab_gateway.pool.settings import ServiceSettings
 from trimtab_gateway.runtime.tasks import is_cancelled, wait_for_event
 
+HANG_CHECK_SECONDS = 1.0
+"""The least time between two looks for a hang. Less costs CPU time, and more learns of the servers' output later."""
+
 
 class MaintainedPool(Protocol):
     """What the upkeep reads and writes of its pool."""
@@ -24,6 +27,10 @@ class MaintainedPool(Protocol):
     health: FleetHealth
     has_inferred_slots: bool
     has_recent_refusal: bool
+
+    @property
+    def target_seconds(self) -> float:
+        """The stated latency target of a whole response; infinity if there is none."""
 
     def stated_slots(self, rules: Admission) -> float:
         """Return the most predictions that one engine may have by these rules."""
@@ -39,7 +46,7 @@ class Upkeep:
     def __init__(self, pool: MaintainedPool, clock: Clock) -> None:
         self._pool = pool
         self._clock = clock
-        self._demanded_at = -inf
+        self._demanded_at = self._hang_check_at = -inf
         self._wake = asyncio.Event()
 
     def on_change(self) -> None:
@@ -78,6 +85,9 @@ class Upkeep:
         for engine in pool.members.all_engines:
             engine.state.refresh(now)
         pool.health.check_stalls(now)
+        if now >= self._hang_check_at:
+            self._hang_check_at = now + HANG_CHECK_SECONDS
+            pool.health.check_hang(pool.target_seconds, now)
         predictions = [] if pool.settings.llm else [engine.state.predictions for engine in pool.members.engines]
         compare_speeds(predictions, now)
         self._update_capacities(now)

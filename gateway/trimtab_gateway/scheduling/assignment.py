@@ -40,15 +40,18 @@ class Assignment:
         on_stored: called with the id under which the server has stored the response.
         failure: what went wrong after the response's headers, or that the client left before its body.
         retried_from: the endpoint that the proxy tried first, if it has sent the request again.
+        timed_route: the same object for all requests whose times are comparable, as in `Attempt`.
         on_finished: called when no more reports about the response can arrive.
     """
 
     __slots__ = (
         "_assignments",
         "_attempt",
+        "_began_at",
         "_classification",
         "_clock",
         "_engine",
+        "_first_token_at",
         "_is_download",
         "_is_timed",
         "_measures_speed",
@@ -56,6 +59,7 @@ class Assignment:
         "_model_use",
         "_prefills",
         "_prompts",
+        "_proves_health",
         "_request",
         "_sample",
         "_sent",
@@ -75,6 +79,7 @@ class Assignment:
         "status",
         "task",
         "ticket",
+        "timed_route",
         "was_excess",
     )
 
@@ -99,6 +104,7 @@ class Assignment:
         self._start_on(engine)
         self._is_timed = self._prefills = True
         self.status = self.outcome = 0
+        self._began_at = self._first_token_at = inf
         self.was_excess = self._is_download = False
         self.task: Task | None = None  # the work that goes on after the response
         self.on_stored: Callable[[str], None] | None = None
@@ -128,12 +134,15 @@ class Assignment:
         route, _, history, is_inference, is_prediction = self._classification
         is_minor = history is not None and server.pool.routes.histories.is_minor(history)
         self._measures_speed = is_inference and not (is_minor or route.starts_task)
+        # A server whose model hangs still answers quick routes.
+        self._proves_health = self._measures_speed or route.starts_task
         self._attempt: Attempt | None = None
+        self.timed_route: object = None
         if is_inference:
             server.pool.take_turn(engine)
-            is_timed = is_prediction and (self._measures_speed or route.starts_task)  # a submission can hang too
-            timed_route = (history or route) if is_timed else None
-            self._attempt = server.health.record_sent(timed_route, now)
+            is_timed = is_prediction and self._proves_health  # a submission can hang too
+            self.timed_route = (history or route) if is_timed else None
+            self._attempt = server.health.record_sent(self.timed_route, now)
             if server.health.breaker.is_open:
                 self._update_health()
         # A request without a body may be a WebSocket, whose time says nothing about the model.
@@ -245,16 +254,12 @@ class Assignment:
         if not self._is_timed:
             attempt.route = None
         if self._proves_health:
-            health.record_answer(attempt, self._clock.monotonic())
+            self._began_at = self._clock.monotonic()
+            health.record_answer(attempt, self._began_at)
         else:
             health.record_end(attempt, self._clock.monotonic(), is_fault=False)
         if was_open or health.has_recovered:
             self._update_health()
-
-    @property
-    def _proves_health(self) -> bool:
-        """Whether a success shows that the model works. A server whose model hangs still answers quick routes."""
-        return self._measures_speed or self._classification.route.starts_task
 
     def _end_attempt(self, *, is_fault: bool) -> None:
         """Tell the server's health that the request gets no answer there."""
@@ -331,7 +336,8 @@ class Assignment:
 
     def on_first_token(self, *, may_be_withheld: bool = False) -> None:
         """Record the time to the response's first token, and learn the server's speed from it."""
-        self._record_elapsed(self._server_metrics.ttft_seconds, self._clock.monotonic() - self.ticket.started)
+        self._began_at = self._first_token_at = self._clock.monotonic()
+        self._record_elapsed(self._server_metrics.ttft_seconds, self._first_token_at - self.ticket.started)
         if self._sent is not None:
             self._engine.state.record_first_token(self._sent, self._clock.monotonic())
         if self._is_timed and self._prefills and not may_be_withheld and self._shows_prefill_speed:
@@ -405,12 +411,15 @@ class Assignment:
         """Stop counting the request as in flight, and report its outcome unless that has been done."""
         self._assignments.pop(self.id, None)
         self._announce_end(is_complete=is_complete)
-        seconds = self.worked_until - self.ticket.started
+        ended_at = self.worked_until
+        seconds = ended_at - self.ticket.started
         is_success = http_status.OK <= self.status < http_status.MULTIPLE_CHOICES
         has_succeeded = is_complete and self.ticket.open and is_success
         self._leave_engine(succeeded=has_succeeded)
         if has_succeeded and self._proves_health:
             self._server.health.record_success()
+            silent_seconds = min(seconds, self._first_token_at - self.ticket.started)
+            self._server.pool.health.hang.record_success(self.timed_route, silent_seconds, self._began_at, ended_at)
         history = self._classification.history
         if history is not None and is_complete and is_success:
             self._server.pool.routes.histories.record_response(history, seconds)

@@ -131,6 +131,13 @@ class ServerMetrics:
         self.combined += members
         self.requests += members - 1
 
+    def add_times(self, other: ServerMetrics) -> None:
+        """Count the latencies and the prompts of the same server's earlier record."""
+        self.prompt_bytes += other.prompt_bytes
+        self.cached_bytes += other.cached_bytes
+        self.ttft_seconds.add(other.ttft_seconds)
+        self.latency_seconds.add(other.latency_seconds)
+
     def copy(self) -> ServerMetrics:
         """Return a copy that later requests do not change."""
         return self.since(NO_REQUESTS)

@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from trimtab._outage_log import OutageLog
+from trimtab_gateway.pool.hang import Hang
 from trimtab_gateway.profiles.routes import UNKNOWN_ROUTE, Route
 from trimtab_gateway.request.answer import RESPONSE_TIMEOUT, Answer
 from trimtab_gateway.request.headers import Request
@@ -117,6 +118,7 @@ class Outcomes:
         latency_seconds: from the arrival to the end, for each successful inference that a client waited for.
         wait_seconds: the part of that before the request had a server.
         server_seconds: the rest.
+        hang: whether the service has stopped answering.
     """
 
     def __init__(self) -> None:
@@ -124,6 +126,7 @@ class Outcomes:
         self.latency_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
         self.wait_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
         self.server_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
+        self.hang = Hang()
         self._recent = defaultdict[str | None, _Recent](_Recent)  # by tenant, and under None for all
         self._timeout_log = OutageLog(log)
         self._period_expires_at = inf
@@ -153,12 +156,10 @@ class Outcomes:
         is_inference = assignment and request.classification and request.classification.is_inference
         is_timed = is_inference and not has_failed and facts.status >= http_status.OK  # a WebSocket has 101
         counts = self.counts_for(request, ended_at)
-        _count(counts, facts, has_failed=has_failed, has_caller=has_caller)
-        if has_failed and assignment and facts.status == HTTPStatus.GATEWAY_TIMEOUT:
-            # If all servers hang, none counts as stalled, and the status line shows no problem.
-            self._timeout_log.failed(
-                "%s: requests time out, as on %s", facts.policy, assignment.engine.name, now=ended_at
-            )
+        result = _count(counts, facts, has_failed=has_failed, has_caller=has_caller)
+        if has_failed:
+            self._record_given_up(request, facts, result, ended_at)
+            self._log_timeout(facts, ended_at)
         elif is_timed:
             self._timeout_log.succeeded("%s: requests finish in time again", facts.policy, now=ended_at)
         if is_timed and has_caller:
@@ -197,6 +198,24 @@ class Outcomes:
             elif has_failed and (has_caller or outcome.reason != "yielded"):  # such a job only returns to its queue
                 recent.failed.appendleft(outcome)
 
+    def _record_given_up(self, request: Request, facts: Facts, result: str | None, ended_at: float) -> None:
+        """Pass on an inference that has waited in vain. A job is left unanswered only when it is cancelled."""
+        is_given_up = result == Failure.TIMEOUT or (result == Failure.UNANSWERED and request.traffic.has_caller)
+        if not (is_given_up and request.classification and request.classification.is_inference):
+            return
+        if facts.assignment is None:
+            self.hang.record_given_up(None, facts.arrived_at, inf, ended_at)
+        elif not facts.assignment.engine.health.breaker.is_hung:  # that server has its own report
+            self.hang.record_given_up(facts.assignment.timed_route, facts.arrived_at, facts.routed_at, ended_at)
+
+    def _log_timeout(self, facts: Facts, ended_at: float) -> None:
+        """Log a request that has timed out on a server, unless a hang's own lines explain it."""
+        if self.hang.since is not None:
+            self._timeout_log.reset()
+        elif facts.assignment and facts.status == HTTPStatus.GATEWAY_TIMEOUT:
+            server = facts.assignment.engine.name
+            self._timeout_log.failed("%s: requests time out, as on %s", facts.policy, server, now=ended_at)
+
     def slowest(self, now: float, tenant: str | None = None) -> list[Outcome]:
         """Return the slowest recent successes of one tenant or of all, slowest first."""
         kept = chain(*self._recent.get(tenant, _Recent()).slowest_by_minute)
@@ -210,18 +229,19 @@ class Outcomes:
         ]
 
 
-def _count(counts: RequestCounts, facts: Facts, *, has_failed: bool, has_caller: bool) -> None:
-    """Count a request under its one result. A job that is refused or withdrawn has made no attempt."""
+def _count(counts: RequestCounts, facts: Facts, *, has_failed: bool, has_caller: bool) -> str | None:
+    """Count a request, and return its one result. A refusal has none, and neither has a job without an attempt."""
     result = SUCCEEDED
     if has_failed:
         if (code := _error_code(facts)) in REFUSALS:
             counts.refused[code] += has_caller
-            return
+            return None
         result = Failure.TIMEOUT if code == RESPONSE_TIMEOUT else _failure_of(facts)
         if result == Failure.UNANSWERED and not (has_caller or facts.assignment):
-            return
+            return None
     counts.count(result, facts.assignment, is_job=not has_caller)
     counts.combined += bool(facts.combined_inputs)
+    return result
 
 
 def _error_code(facts: Facts) -> str:

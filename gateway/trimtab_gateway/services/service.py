@@ -46,6 +46,7 @@ from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
 from trimtab_gateway.services.combiner import CallSender, Combiner
 from trimtab_gateway.services.direct import DirectService
+from trimtab_gateway.services.hang_report import HangLog, HangReport, describe_hang
 from trimtab_gateway.services.outcomes import Outcomes
 
 
@@ -146,6 +147,7 @@ class Service:
         prefill: the link to its prefill servers, if it has the decode role.
         is_bypassed: whether Envoy balances it without the picker.
         overloads: the periods in which the picker could not keep up.
+        hang_log: logs what `describe_hang` returns.
         model_labels: the names of the models that its metrics have shown.
     """
 
@@ -158,6 +160,7 @@ class Service:
         self.is_bypassed = False
         self.overloads = 0
         self.outcomes = shared.outcomes.setdefault(self.policy, Outcomes())
+        self.hang_log = HangLog(self.policy)
         self.model_labels: set[str] = set()
         self.combiner = Combiner(self.policy, clock)
         self._has_announced_swaps = self._has_suggested_slots = False
@@ -179,6 +182,7 @@ class Service:
         self.poller = Poller(pool, shared.model_client, shared.page_client, clock)
         pool.members.sources = self.default_sources = (RankingMembership(), fallback_membership(shared.fallback))
         pool.health.lag = shared.lag
+        pool.health.hang = self.outcomes.hang
         pool.on_update = self._on_pool_update
         pool.health.on_availability = self._on_availability
         pool.update()
@@ -299,6 +303,14 @@ class Service:
         if pool.members.source is not None:
             summary += f", servers from {pool.members.source.name}"
         return summary, problems
+
+    def describe_hang(self, *, has_counts: bool = True) -> HangReport | None:
+        """Describe the service's hang, if it has one."""
+        hang = self.outcomes.hang
+        if hang.since is None:
+            return None
+        in_flight = round(sum(server.stats.in_flight for server in self.pool.servers))
+        return describe_hang(hang, in_flight, self._shared.clock.monotonic(), has_counts=has_counts)
 
     def _find_redis_problems(self) -> list[str]:
         """Describe what could not be stored, and name each error once."""

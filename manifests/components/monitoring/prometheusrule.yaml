@@ -143,6 +143,14 @@ spec:
           annotations:
             runbook_url: docs/alerts.md#trimtabgatewaylongwaits
             summary: "{{ $labels.policy }}: {{ $value | humanizePercentage }} of the admitted requests miss the SLO because they waited at the gateway."
+        - alert: TrimtabServiceHangs
+          # The gateway has already judged by the service's own times.
+          expr: max by (namespace, policy) (trimtab_gateway_hung) == 1
+          for: 2m
+          labels: { severity: critical }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabservicehangs
+            summary: "{{ $labels.policy }}: no request or job has been answered for unusually long."
         - alert: TrimtabAdmissionNotShared
           expr: min by (namespace, pod) (trimtab_gateway_admission_shared) == 0
           for: 5m

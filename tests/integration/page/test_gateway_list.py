@@ -156,10 +156,11 @@ def test_a_service_whose_clients_all_leave_is_listed_first(gateway, services, pa
     assert page.evaluate(SENT_TO_LABEL) == '"sent to "'
 
 
-def test_the_list_can_be_filtered(page):
+@pytest.mark.parametrize("word", ["s27", "127.0.0.27:"], ids=["by name", "by a healthy server's address"])
+def test_the_list_can_be_filtered(page, word):
     page.open()
     page.evaluate("document.getElementById('service-filter').focus()")
-    page.type("s27")
+    page.type(word)
     assert [row[0] for row in page.evaluate(ROWS)] == ["models/s27"]
 
 

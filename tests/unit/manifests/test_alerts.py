@@ -169,6 +169,12 @@ CASES = {
         "12m",
         {"namespace": "ops", "policy": "models/m"},
     ),
+    "TrimtabServiceHangs": (
+        {gateway("hung"): "1x60", gateway("hung", pod="g-1"): "0x60"},
+        {gateway("hung"): "0x1 1x60", gateway("hung", policy="models/other"): "0x60"},
+        "3m",
+        {"namespace": "ops", "policy": "models/m"},
+    ),
     "TrimtabAdmissionNotShared": (
         {
             gateway("admission_shared"): "0x60",

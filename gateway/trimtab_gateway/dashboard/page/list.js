@@ -19,7 +19,8 @@ function checkServers({ servers, asleep }) {
 }
 
 // When no request succeeds, a service is as broken as one without servers, even if their health checks pass.
-function checkRequests({ sent, failures }) {
+function checkRequests({ sent, failures, hang }) {
+  if (hang) return outage(`hangs: ${hang.summary}`);
   if (failureTone(failures) !== "bad") return null;
   const failed = failedCount(failures) - (failures.client_error ?? 0);
   const text = failed === failures.unanswered ? "clients leave unanswered" : "requests fail";
@@ -41,8 +42,8 @@ const CHECKS = [
   (service) => hasHarmfulRefusals(service) && fault("requests are refused"),
   ({ job_queue: queue }) => queue?.outage && fault(`jobs are held back: ${queue.outage}`),
   ({ job_queue: queue }) => queue?.pause_reason && warning(`jobs are paused: ${queue.pause_reason}`),
-  (service) => failureTone(jobFailures(service)) === "bad" && warning("job attempts fail"),
-  ({ queue }) => queue.waiting && (queue.mean_wait_seconds ?? Infinity) > LONG_WAIT_SECONDS && warning("requests wait in the gateway"),
+  (service) => !service.hang && failureTone(jobFailures(service)) === "bad" && warning("job attempts fail"),
+  ({ queue, hang }) => !hang && queue.waiting && (queue.mean_wait_seconds ?? Infinity) > LONG_WAIT_SECONDS && warning("requests wait in the gateway"),
   ({ combining }) => combining?.failed_calls && warning("combined calls fail"),
   checkProblems,
 ];
@@ -79,7 +80,7 @@ function serviceList({ services, unidentified, jobs }) {
   const troubled = sorted.filter(({ findings }) => findings.length).length;
   const servers = services.flatMap((service) => service.servers);
   const columns = jobs ? [...SERVICE_COLUMNS, JOBS_COLUMN] : SERVICE_COLUMNS;
-  const textOf = ({ policy, names, models, findings }) => [policy, ...names, ...models, ...findings.map(({ text }) => text)].join(" ");
+  const textOf = (service) => [service.policy, ...service.names, ...service.models, ...service.servers.map(({ endpoint }) => endpoint), ...service.findings.map(({ text }) => text)].join(" ");
   const { matches, field } = filterServices(sorted, textOf, draw);
   return [
     h("section", { class: "panel figures", id: "fleet" },

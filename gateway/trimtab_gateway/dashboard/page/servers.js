@@ -16,11 +16,12 @@ const inFlight = (servers) => sum(servers.map((server) => server.in_flight));
 const serversUp = (servers) => `${count(servers.filter(isUp).length)} of ${count(servers.length)}`;
 const serversFigure = (servers) => figure("servers up", serversUp(servers), "", servers.every(isUp) ? "" : "bad");
 
-function healthCell(server) {
+function healthCell(server, { hang }) {
   if (!known(server.health)) return [h("span", { class: "bad" }, "no address"), label("its host name is not resolved")];
   const [word, tone] = HEALTH[server.health] ?? [server.health, "wait"];
   if (server.starting) return [h("span", { class: "wait" }, "starting"), label("GET /health answers 503")];
   if (server.unweighted) return [h("span", { class: "wait" }, "ejected or terminating"), label(word)];
+  if (tone === "good" && hang) return [h("span", { class: "wait" }, "passes its health check"), label("but no request is answered")];
   if (tone === "good" && failsAll(server)) return [h("span", { class: "wait" }, "passes its health check"), label("but its recent requests have all failed")];
   return [h("span", { class: tone }, word), label(server.probe_error || server.load_problem)];
 }
@@ -56,7 +57,7 @@ function serverColumns(service) {
   const hasFailures = service.servers.some((server) => failedCount(server.failures));
   return [
     ["server", "long", (server) => [server.endpoint, label(server.description), ...engineLabels(server)]],
-    ["health", "long", healthCell],
+    ["health", "long", (server) => healthCell(server, service)],
     ["share of requests", "", (server) => bar(server.share)],
     ...(hasFailures ? [["failed", "n", ({ failures }) => countCell(failedCount(failures), failureTone(failures))]] : []),
     ...(service.retried ? [["retries", "n", (server) => countCell(server.retries, "wait")]] : []),

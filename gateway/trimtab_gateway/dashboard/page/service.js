@@ -8,8 +8,8 @@ function sloFigures({ slo }) {
   return targets.length ? targets.map(([name, target]) => figure(`${name} target`, seconds(target))) : [figure("SLO", "not set", "", "soft")];
 }
 
-function bottleneckLine({ bottleneck, violated, servers, failures }) {
-  if (!bottleneck) return null;
+function bottleneckLine({ bottleneck, violated, servers, failures, hang }) {
+  if (!bottleneck || hang) return null;
   const tone = { none: violated.length || failureTone(failures) === "bad" || !servers.every(isUp) ? "soft" : "good", unknown: "soft" }[bottleneck.kind] ?? "wait";
   return h("p", { class: `bottleneck ${tone}` }, bottleneck.text);
 }
@@ -36,6 +36,7 @@ function serviceView(service) {
     h("h1", { id: "title" }, policy, serviceTags(service)),
     h("p", { class: "models soft" }, modelsLine(service), label(service.prefill_policy && `Prefill service: ${service.prefill_policy}`)),
     bottleneckLine(service),
+    service.hang ? notes([service.hang.text], "bad") : null,
     notes([...service.problems, ...(service.bypassed ? [BYPASSED] : [])]),
     ...obstacleLines(service),
     h("section", { class: "panel figures", id: "figures" }, serversFigure(service.servers), sloFigures(service), requestFigures(service),

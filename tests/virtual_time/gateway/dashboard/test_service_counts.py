@@ -72,7 +72,13 @@ def test_clients_that_leave_a_hung_server_or_its_queue_are_a_problem(envoy, cloc
     (figures,) = shown(envoy)
     assert (figures["sent"], figures["failures"]) == (3, {"unanswered": 3})
     assert not any(figures["queue"]["refused"].values())
-    assert "3 of 3 recent requests got no answer before their client left" in figures["problems"]
+    assert figures["hang"]["summary"].endswith("3 given up, none answered for 10 s")
+
+
+def test_a_client_that_leaves_unanswered_is_a_problem_even_without_a_hang(envoy):
+    envoy.add(servers=[1])
+    envoy.start(PREDICT, {}).end()
+    assert "1 of 1 recent requests got no answer before their client left" in shown(envoy)[0]["problems"]
 
 
 def test_a_refusal_by_the_gateway_is_no_failure(envoy, clock):
