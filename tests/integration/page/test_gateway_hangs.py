@@ -1,6 +1,7 @@
 """The gateway's page in Chromium, when a service hangs, a server restarts, or jobs follow a pause."""
 
 from dataclasses import asdict
+from unittest.mock import AsyncMock
 
 import pytest
 from support.gateway_dashboard import running_dashboard
@@ -10,6 +11,8 @@ from trimtab.queue import Counters, Inspection
 from trimtab.queue.counters import Running
 from trimtab_common.queue_summary import QueueMeter
 from trimtab_gateway.dashboard.jobs import JobFigures
+from trimtab_gateway.pool.health_check import REFUSED
+from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.traffic import JOB
 
@@ -115,3 +118,22 @@ def test_a_restarted_server_keeps_its_latency_with_its_share(gateway, service, r
     gateway.restart(service, 1)
     (row,) = read("#/video", ROWS.format("servers-models\\\\/video"))
     assert (row[0], row[2], row[-2]) == (endpoint(1), "100 %", "8.00 s")
+
+
+def test_a_server_that_is_back_shows_no_error_from_its_outage(gateway, service, read, monkeypatch):
+    fetch = AsyncMock(side_effect=ModelListError(REFUSED))
+    monkeypatch.setattr(ModelClient, "fetch", fetch)
+    monkeypatch.setattr(ModelClient, "recognise", AsyncMock(return_value=None))
+    (server,) = service.pool.servers
+    service.pool.models.set_endpoints([], None)
+    service.pool.update()
+    service.pool.health.record_probe(server, REFUSED)
+    discovery = gateway.loop.create_task(service.discovery.run())
+    gateway.pass_time(135)
+    assert REFUSED in read("#/video")
+    fetch.side_effect = NoModelList()
+    service.pool.health.record_probe(server, "")
+    gateway.pass_time(2)
+    assert REFUSED not in read("#/video")
+    discovery.cancel()
+    gateway.pass_time(0)

@@ -40,6 +40,7 @@ def seconds_until_hang(hang, route=ROUTE, *, target_seconds=inf, may_be_queued=F
         pytest.param([1], {"may_be_queued": True}, 600, id="perhaps behind a long stream"),
         pytest.param([1, 500, 1], {}, 60, id="one late response may have been a hang"),
         pytest.param([1, 500, 1, 500], {}, 2000, id="a second one is usual"),
+        pytest.param([1, 500, *[10] * 400, 500], {}, 60, id="unless the first was long ago"),
         pytest.param([1, 30], {}, 120, id="a long response that is not late"),
     ],
 )
@@ -120,8 +121,9 @@ def test_only_a_response_that_begins_after_the_hang_ends_it():
     hang = with_history([1])
     seconds_until_hang(hang)
     hang.record_success(ROUTE, 1.0, NOW - 5, NOW + 100)
+    hang.record_given_up(ROUTE, NOW, NOW, NOW + 90)
     hang.record_output(NOW + 100)
-    assert hang.since == NOW
+    assert (hang.since, hang.given_up) == (NOW, 1)
     hang.record_success(ROUTE, 1.0, NOW + 200, NOW + 200)
     assert hang.since is None
 

@@ -91,7 +91,7 @@ def test_a_request_may_wait_longer_behind_a_stream_whose_progress_is_unknown(env
     assert is_hung_after(20, envoy, service)
 
 
-def test_a_stalled_server_beside_a_working_one_is_no_hang_of_the_service(envoy):
+def test_a_stalled_server_is_a_hang_of_the_service_only_once_it_is_alone(envoy):
     service = envoy.add(servers=[1, 2])
     envoy.call(PREDICT, {}, {}, seconds=1.0)
     stuck = envoy.start(PREDICT, {})
@@ -100,6 +100,8 @@ def test_a_stalled_server_beside_a_working_one_is_no_hang_of_the_service(envoy):
     assert not is_hung_after(1, envoy, service)
     assert service.pool.members.by_endpoint[endpoint(stuck.server)].health.state is HealthState.STALLED
     assert not is_hung_after(100, envoy, service)
+    envoy.set_servers(service, "http", [stuck.server])
+    assert is_hung_after(1, envoy, service)
     stuck.end()
     assert service.outcomes.hang.given_up == 0
 
@@ -134,6 +136,22 @@ def test_a_stream_hangs_if_its_engine_has_work_and_counts_no_tokens(envoy, token
         state.record_reading(EngineReading(running, 0, itl_count=tokens, itl_seconds=tokens), envoy.clock.monotonic())
         is_hung_after(5, envoy, service)
     assert is_hung_after(0, envoy, service) == is_hung
+
+
+@pytest.mark.parametrize(
+    ("itl_count", "has_waiting_request", "is_hung"),
+    [(None, False, False), (None, True, False), (0, True, True)],
+    ids=["no token counts", "a request behind a stream that may go on", "a request behind one that has stopped"],
+)
+def test_only_token_counts_show_that_a_stream_has_stopped(envoy, itl_count, has_waiting_request, is_hung):
+    service = envoy.add("vllm", [1], llm=True)
+    generate(envoy, service, 1)
+    state = start_generation(service).engine.state
+    if has_waiting_request:
+        service.scheduler.assign(Request({":method": "POST", ":path": "/v1/chat/completions"}, has_body=True), {})
+    running = 0 if has_waiting_request else 1
+    state.record_reading(EngineReading(running, 0, itl_count=itl_count), envoy.clock.monotonic())
+    assert is_hung_after(100, envoy, service) == is_hung
 
 
 def test_a_stream_without_a_first_token_hangs_until_that_comes_and_it_ends(envoy):
