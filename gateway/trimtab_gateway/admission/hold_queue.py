@@ -274,10 +274,10 @@ class HoldQueue:
         self._drop(waiter, reason)
         waiter.held.on_refused(reason, self._retry_after(waiter, reason))
 
-    def lend(self, riders: Sequence[Waiter], on_left: Callable[[], None]) -> None:
+    def lend(self, members: Sequence[Waiter], on_left: Callable[[], None]) -> None:
         """Leave requests out of the rounds while they are in a combined call. Each needs `take_back`."""
         now = self._clock.monotonic()
-        for waiter in riders:
+        for waiter in members:
             del self._awaiting_permits[waiter]
             self._lent[waiter] = on_left
             self.tally.record_end_of_wait(waiter)

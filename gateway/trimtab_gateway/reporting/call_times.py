@@ -1,7 +1,7 @@
 """Estimates how much of a server's time larger calls would save. This module is pure.
 
     seconds of a call = overhead + members x seconds per member
-    shareable seconds = overhead x share of the calls that find riders x (1 - mean size / reachable size)
+    shareable seconds = overhead x share of the calls that find members x (1 - mean size / reachable size)
 
 Long inputs take longer and form smaller calls, so one line through all calls would show a gain that does not exist.
 Each route, model and power of two of the body's size therefore has its own line.

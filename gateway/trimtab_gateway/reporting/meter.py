@@ -110,19 +110,19 @@ class TrafficMeter:
             self._expect_client(request, assignment, assignment.ticket.started)
             self.on_activity()
 
-    def record_call_start(self, leader: Hashable, riders: Sequence[Hashable]) -> None:
+    def record_call_start(self, leader: Hashable, other_members: Sequence[Hashable]) -> None:
         """Note that waiting requests share the call of a request that has just started. They hold no slot."""
         if leader not in self._running:
             return
         self._has_combined = True
         self._started_with_queue.discard(leader)
-        call = _CombinedCall(self._running[leader][1], 1 + len(riders))
+        call = _CombinedCall(self._running[leader][1], 1 + len(other_members))
         self._calls[leader] = call
-        for key in riders:
+        for key in other_members:
             if (request := self._waiting.pop(key, None)) is not None:
                 self._members[key] = request, call
 
-    def record_call_end(self, leader: Hashable, riders: Sequence[Hashable], timing: CallTiming | None) -> None:
+    def record_call_end(self, leader: Hashable, other_members: Sequence[Hashable], timing: CallTiming | None) -> None:
         """Count the time of a call that has ended. Without a timing it has failed, and its members wait again."""
         call = self._calls.pop(leader, None)
         if call is None:
@@ -131,7 +131,7 @@ class TrafficMeter:
         self._members[leader] = request, call
         ended_at = assignment.worked_until
         self._add_busy_time(assignment, ended_at, is_socket=False)
-        members = [key for key in (leader, *riders) if key in self._members]
+        members = [key for key in (leader, *other_members) if key in self._members]
         if timing is not None:
             call.answered_at = ended_at
             call.seconds = timing.seconds

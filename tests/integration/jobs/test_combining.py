@@ -26,6 +26,9 @@ from trimtab_gateway.envoy.call_socket import IDLE_SECONDS, CallSocket
 from trimtab_gateway.pool.client import NoAnswer
 
 EMBEDDINGS = "/v1/embeddings"
+FIRST_CALL = range(7)
+"""So many requests of one kind start a server's first checks at once."""
+TEXTS = [f"text {n}" for n in FIRST_CALL]
 
 
 class ListServer(MockServer):
@@ -69,7 +72,7 @@ def model(stack):
 
 @pytest.fixture
 def threads(stack, model):
-    pool = stack.enter_context(ThreadPoolExecutor(16))
+    pool = stack.enter_context(ThreadPoolExecutor(32))
     stack.callback(model.gate.set)
     return pool
 
@@ -124,38 +127,38 @@ def test_a_member_gets_what_it_would_have_got_alone(start, model, threads, tmp_p
     log = tmp_path / "access.log"
     gateway = start(model.url, f"--access-log={log}", "--server-header")
     own = {"Authorization": "Bearer mine", "X-Language": "de", "Host": "models.test"}
-    sends = [(gateway, f"a{n}", own | {"X-Request-Id": f"id-{n}", "User-Agent": f"client/{n}"}) for n in range(3)]
+    sends = [(gateway, f"a{n}", own | {"X-Request-Id": f"id-{n}", "User-Agent": f"client/{n}"}) for n in FIRST_CALL]
     sends += [(gateway, "key", own | {"Authorization": "Bearer other"}), (gateway, "fr", own | {"X-Language": "fr"})]
-    sends += [(gateway, f"row{n}", None, "/invocations") for n in range(2)]
+    sends += [(gateway, f"row{n}", None, "/invocations") for n in FIRST_CALL]
 
     responses = run_together(threads, model, sends)
 
     assert outputs(responses) == [send[1] for send in sends]
     calls = {call.path: (call.headers, sorted(inputs)) for call, inputs in model.lists}
     assert {path: inputs for path, (_, inputs) in calls.items()} == {
-        EMBEDDINGS: ["a0", "a1", "a2"],
-        "/invocations": ["row0", "row1"],
+        EMBEDDINGS: [f"a{n}" for n in FIRST_CALL],
+        "/invocations": [f"row{n}" for n in FIRST_CALL],
     }
     sent = calls[EMBEDDINGS][0]
     assert {name: sent[name] for name in own} == own
     assert sent["X-Request-Id"]
     assert "id-" not in str(sent)
     assert "x-trimtab" not in str(sent).lower()
-    for number, response in enumerate(responses[:3]):
+    for number, response in zip(FIRST_CALL, responses, strict=False):
         names = ("X-Model-Version", "X-Request-Id", "Content-Type", "X-Trimtab-Server")
         assert [response.headers[name] for name in names] == ["7", f"id-{number}", "application/json", model.address]
-    assert [metric(gateway, f"server_batch_requests_{part}") for part in ("count", "sum")] == [2, 5]
-    eventually(lambda: metric(gateway, "latency_seconds_count") == 8)
-    eventually(lambda: log.read_text().count('"POST"') == 8)
+    assert [metric(gateway, f"server_batch_requests_{part}") for part in ("count", "sum")] == [2, 14]
+    eventually(lambda: metric(gateway, "latency_seconds_count") == 17)
+    eventually(lambda: log.read_text().count('"POST"') == 17)
     lines = {line["request_id"]: line for line in map(json.loads, log.read_text().splitlines())}
-    assert [(lines[f"id-{n}"]["batch_size"], lines[f"id-{n}"]["server"]) for n in range(3)] == [(3, model.url)] * 3
+    assert [(lines[f"id-{n}"]["batch_size"], lines[f"id-{n}"]["server"]) for n in FIRST_CALL] == [(7, model.url)] * 7
 
     def batch_size():
         return requests.get(f"{gateway.url}/trimtab/services", timeout=PATIENCE_SECONDS).json()["services"][0][
             "traffic"
         ]["batch_size"]
 
-    eventually(lambda: batch_size() == 2.5)
+    eventually(lambda: batch_size() == 7)
 
 
 FAULTS = {
@@ -169,8 +172,7 @@ FAULTS = {
 def test_each_member_of_a_failed_call_goes_alone(start, model, threads, fault):
     gateway = start(model.url)
     model.answer_list = FAULTS[fault]
-    texts = [f"text {n}" for n in range(3)]
-    assert outputs(run_together(threads, model, [(gateway, text) for text in texts])) == texts
+    assert outputs(run_together(threads, model, [(gateway, text) for text in TEXTS])) == TEXTS
     assert len(model.lists) == 1
     assert "a combined call has failed" in gateway.output()
     eventually(lambda: metric(gateway, "server_slots_in_use") == 0)
@@ -192,18 +194,20 @@ def test_a_call_uses_https_and_the_servers_key_and_keeps_keys_apart(start, stack
     keys = {
         name: {"Authorization": f"Bearer key-of-{name}-0123456789"} for name in ("ann", "bob", "cy")
     }  # cy has a key of the tenant bob
-    sends = [(gateway, f"{name} {n}", keys[name]) for name in keys for n in range(2)]
+    sends = [(gateway, f"{name} {n}", keys[name]) for name in keys for n in FIRST_CALL]
 
     assert outputs(run_together(threads, secure, sends, keys["ann"])) == [send[1] for send in sends]
 
     seen = {(call.path, call.headers["Authorization"], *sorted(inputs)) for call, inputs in secure.lists}
-    assert seen == {(f"/base{EMBEDDINGS}", "Bearer servers-secret", f"{name} 0", f"{name} 1") for name in keys}
+    assert seen == {
+        (f"/base{EMBEDDINGS}", "Bearer servers-secret", *(f"{name} {n}" for n in FIRST_CALL)) for name in keys
+    }
     assert not any(call.headers["X-Trimtab-Checked-Key"] for call, _ in secure.lists)
 
 
 def test_a_forged_address_does_not_reach_the_server_in_a_call(start, model, threads):
     gateway = start(model.url, "--trusted-proxies=127.0.0.0/8")
-    run_together(threads, model, [(gateway, text, {"X-Forwarded-For": "10.0.0.1, 203.0.113.9"}) for text in "ab"])
+    run_together(threads, model, [(gateway, text, {"X-Forwarded-For": "10.0.0.1, 203.0.113.9"}) for text in TEXTS])
     assert [call.headers["X-Forwarded-For"] for call, _ in model.lists] == ["203.0.113.9"]
 
 
@@ -230,7 +234,7 @@ def test_a_call_reaches_no_other_server_than_the_chosen_one(start, model, stack,
 def test_two_gateways_share_the_slot_through_redis(start, stack, model, threads, tmp_path):
     redis_url = stack.enter_context(Fleet(tmp_path)).redis_server.url
     gateways = [start(model.url, f"--redis-url={redis_url}", "--redis-timeout-seconds=60") for _ in range(2)]
-    sends = [(gateway, f"{index} {n}") for index, gateway in enumerate(gateways) for n in range(3)]
+    sends = [(gateway, f"{index} {n}") for index, gateway in enumerate(gateways) for n in FIRST_CALL]
     assert outputs(run_together(threads, model, sends)) == [send[1] for send in sends]
     assert sorted(text for _, inputs in model.lists for text in inputs) == [send[1] for send in sends]
 
@@ -239,13 +243,13 @@ def test_a_replaced_gateway_finishes_its_call(start, model, threads):
     port = free_port()
     old = start(model.url, "--replace", port=port)
     model.holds_lists = True
-    futures = queue_up(threads, model, [(old, f"text {n}") for n in range(3)])
+    futures = queue_up(threads, model, [(old, text) for text in TEXTS])
     first_gate, model.gate = model.gate, threading.Event()
     first_gate.set()
     eventually(lambda: model.lists)
     start(model.url, "--replace", port=port)
     model.gate.set()
-    assert outputs(future.result() for future in futures) == [f"text {n}" for n in range(3)]
+    assert outputs(future.result() for future in futures) == TEXTS
     assert len(model.lists) == 1
 
 
@@ -263,11 +267,11 @@ def test_the_controller_is_told_of_each_member(stack, model, threads, tmp_path):
 
     futures = [send("hold")]
     eventually(lambda: model.calls)
-    futures += map(send, "abc")
-    eventually(lambda: totals("arrivals") == [4])
+    futures += map(send, TEXTS)
+    eventually(lambda: totals("arrivals") == [8])
     model.gate.set()
-    assert outputs(future.result() for future in futures) == ["hold", *"abc"]
-    eventually(lambda: totals("completions", "riders", "failures") == [4, 2, 0])
+    assert outputs(future.result() for future in futures) == ["hold", *TEXTS]
+    eventually(lambda: totals("completions", "riders", "failures") == [8, 6, 0])
 
 
 def test_a_policy_combines_jobs_and_a_crash_of_the_picker_loses_none(stack, model, tmp_path):
