@@ -78,16 +78,22 @@ class Hang:
 
     def record_given_up(self, route: object, arrived_at: float, sent_at: float, now: float) -> None:
         """Note a request that has timed out, or whose client has left. Without a server, `sent_at` is infinite."""
-        times = self._times.get(route)
-        usual_seconds = times.usual_seconds if times else 0.0
-        overdue_before = now - max(usual_seconds, MIN_GIVEN_UP_SECONDS)
-        if max(arrived_at, self._progressed_at) >= overdue_before:
-            return
-        self.given_up += 1
-        if sent_at < overdue_before:  # a wait in the gateway alone may be a cold start
+        if self._is_overdue(route, arrived_at, now):
+            self.given_up += 1
+            self.record_unanswered(route, sent_at, now)
+
+    def record_unanswered(self, route: object, sent_at: float, now: float) -> None:
+        """Note that a server has not answered a request, or a combined call, for which nobody waits any more."""
+        if self._is_overdue(route, sent_at, now):  # a wait in the gateway alone may be a cold start
             self._given_up_since = min(self._given_up_since, max(sent_at, self._progressed_at))
         if self.since is None and self.given_up >= GIVEN_UP_REQUESTS and self._given_up_since < inf:
             self.since = self._given_up_since
+
+    def _is_overdue(self, route: object, waited_since: float, now: float) -> bool:
+        """Return whether a wait has lasted unusually long without any progress."""
+        times = self._times.get(route)
+        usual_seconds = times.usual_seconds if times else 0.0
+        return now - max(waited_since, self._progressed_at) > max(usual_seconds, MIN_GIVEN_UP_SECONDS)
 
     def check(self, waits: Iterable[Wait], target_seconds: float, now: float) -> None:
         """Begin a hang if one of these requests is late. The latency target stands in for unknown response times."""

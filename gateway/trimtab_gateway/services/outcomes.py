@@ -198,6 +198,11 @@ class Outcomes:
             elif has_failed and (has_caller or outcome.reason != "yielded"):  # such a job only returns to its queue
                 recent.failed.appendleft(outcome)
 
+    def record_abandoned_call(self, assignment: Assignment, now: float) -> None:
+        """Note a combined call whose members have all left. Their own records name no server."""
+        if not assignment.engine.health.breaker.is_hung:
+            self.hang.record_unanswered(assignment.timed_route, assignment.ticket.started, now)
+
     def _record_given_up(self, request: Request, facts: Facts, result: str | None, ended_at: float) -> None:
         """Pass on an inference that has waited in vain. A job is left unanswered only when it is cancelled."""
         is_given_up = result == Failure.TIMEOUT or (result == Failure.UNANSWERED and request.traffic.has_caller)

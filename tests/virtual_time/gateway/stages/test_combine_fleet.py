@@ -263,3 +263,17 @@ def test_only_a_call_that_has_reached_its_server_sets_the_ceiling(run, error, la
         assert max(scene.sizes) == largest
 
     run(scenario)
+
+
+def test_members_that_give_up_show_a_hang_which_the_next_call_ends(run):
+    async def scenario(envoy):
+        scene = await start_fleet(envoy, (1,))
+        scene.seconds = lambda _: inf
+        await leave_after(scene, 8)
+        assert scene.service.describe_hang()
+        scene.seconds = lambda _: 1.0
+        await asyncio.sleep(30)
+        await scene.serve(4)
+        assert not scene.service.describe_hang()
+
+    run(scenario)
