@@ -83,11 +83,14 @@ def test_the_list_names_the_broken_services_first(gateway, services, page, width
     assert [row[:2] for row in rows[:5]] == [
         ["models/s12", "requests fail"],
         ["models/s27", f"{endpoint(27)} is down"],
-        ["models/slow", "above the target: p95 latency"],
+        ["models/slow", "SLO violated: p95 latency"],
         ["models/s1", "none"],
         ["models/s2", "none"],
     ]
     assert len(rows) == 31
+    page.evaluate("document.getElementById('service-filter').focus()")
+    page.type("violated")
+    assert [row[0] for row in page.evaluate(ROWS)] == ["models/slow"]
 
 
 def test_a_stalled_server_is_not_up(gateway, page):

@@ -38,7 +38,7 @@ function checkProblems({ problems, servers }) {
 const CHECKS = [
   checkServers,
   checkRequests,
-  ({ violated }) => violated.length && fault(`above the target: ${violated.map((field) => VIOLATIONS[field]).join(", ")}`),
+  ({ violated }) => violated.length && fault(`SLO violated: ${violated.map((field) => VIOLATIONS[field]).join(", ")}`),
   (service) => hasHarmfulRefusals(service) && fault("requests are refused"),
   ({ job_queue: queue }) => queue?.outage && fault(`jobs are held back: ${queue.outage}`),
   ({ job_queue: queue }) => queue?.pause_reason && warning(`jobs are paused: ${queue.pause_reason}`),
