@@ -62,6 +62,32 @@ def test_a_new_server_inherits_no_trust_and_its_fault_does_not_pause_its_peers(r
     run(scenario)
 
 
+def swap_two(texts):
+    """Swap two outputs in the middle of a list, which three checks of eight members miss."""
+    return answer([*texts[:-4], texts[-3], texts[-4], *texts[-2:]] if len(texts) > 3 else texts)
+
+
+def test_no_members_place_is_left_to_chance_on_a_server_that_joins(run):
+    async def scenario(envoy):
+        scene = await start_fleet(envoy, (1,))
+        scene.respond_on[2] = swap_two
+        set_servers(scene, 1, 2)
+        await scene.serve(24)
+        assert 2 in scene.callees
+
+    run(scenario)
+
+
+def test_no_members_place_is_left_to_chance_after_a_difference_for_another_tenant(run):
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=shuffle)
+        await scene.serve(8, headers=lambda _: {"x_trimtab_tenant": "other"})
+        scene.respond = swap_two
+        assert (await scene.serve(8), len(scene.calls)) == (0, 2)
+
+    run(scenario)
+
+
 def test_a_difference_on_one_server_has_the_next_call_of_each_peer_checked(run):
     async def scenario(envoy):
         scene = await start_fleet(envoy, (1, 2))
@@ -223,7 +249,7 @@ def test_a_list_that_hangs_its_server_does_not_go_to_the_replacement(run, caplog
         assert 32 in scene.sizes
         set_servers(scene, 2)
         scene.calls.clear()
-        await scene.serve(40)
+        await scene.serve(56)
         assert max(scene.sizes) == largest
         assert ("set --combine-limit" in caplog.text) is (largest == 8)
 
@@ -237,7 +263,7 @@ def test_a_ceiling_ends_and_lasts_longer_after_each_repeat(run):
         for server, idle_seconds in enumerate((0, 100, 300, 600, 700), start=1):
             await asyncio.sleep(idle_seconds)
             set_servers(scene, server)
-            await scene.serve(40)
+            await scene.serve(56)
             crashes.append(sum(size > 20 for size in scene.sizes))
         assert crashes == [1, 1, 2, 2, 3]
 
@@ -259,7 +285,7 @@ def test_only_a_call_that_has_reached_its_server_sets_the_ceiling(run, error, la
         await scene.serve(32)
         set_servers(scene, 2)
         scene.calls.clear()
-        await scene.serve(40)
+        await scene.serve(56)
         assert max(scene.sizes) == largest
 
     run(scenario)
