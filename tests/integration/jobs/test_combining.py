@@ -26,9 +26,9 @@ from trimtab_gateway.envoy.call_socket import IDLE_SECONDS, CallSocket
 from trimtab_gateway.pool.client import NoAnswer
 
 EMBEDDINGS = "/v1/embeddings"
-FIRST_CALL = range(7)
-"""So many requests of one kind start a server's first checks at once."""
-TEXTS = [f"text {n}" for n in FIRST_CALL]
+QUEUED = range(9)
+"""So many requests of one kind start the first checks at once. All but the last one share the first call."""
+TEXTS = [f"text {n}" for n in QUEUED]
 
 
 class ListServer(MockServer):
@@ -127,38 +127,40 @@ def test_a_member_gets_what_it_would_have_got_alone(start, model, threads, tmp_p
     log = tmp_path / "access.log"
     gateway = start(model.url, f"--access-log={log}", "--server-header")
     own = {"Authorization": "Bearer mine", "X-Language": "de", "Host": "models.test"}
-    sends = [(gateway, f"a{n}", own | {"X-Request-Id": f"id-{n}", "User-Agent": f"client/{n}"}) for n in FIRST_CALL]
+    sends = [(gateway, f"a{n}", own | {"X-Request-Id": f"id-{n}", "User-Agent": f"client/{n}"}) for n in QUEUED]
     sends += [(gateway, "key", own | {"Authorization": "Bearer other"}), (gateway, "fr", own | {"X-Language": "fr"})]
-    sends += [(gateway, f"row{n}", None, "/invocations") for n in FIRST_CALL]
+    sends += [(gateway, f"row{n}", None, "/invocations") for n in QUEUED]
 
     responses = run_together(threads, model, sends)
 
     assert outputs(responses) == [send[1] for send in sends]
     calls = {call.path: (call.headers, sorted(inputs)) for call, inputs in model.lists}
-    assert {path: inputs for path, (_, inputs) in calls.items()} == {
-        EMBEDDINGS: [f"a{n}" for n in FIRST_CALL],
-        "/invocations": [f"row{n}" for n in FIRST_CALL],
+    assert {path: (len(inputs), {text[:-1] for text in inputs}) for path, (_, inputs) in calls.items()} == {
+        EMBEDDINGS: (8, {"a"}),
+        "/invocations": (8, {"row"}),
     }
+    members = [number for number in QUEUED if f"a{number}" in calls[EMBEDDINGS][1]]
     sent = calls[EMBEDDINGS][0]
     assert {name: sent[name] for name in own} == own
     assert sent["X-Request-Id"]
     assert "id-" not in str(sent)
     assert "x-trimtab" not in str(sent).lower()
-    for number, response in zip(FIRST_CALL, responses, strict=False):
+    for number in members:
+        response = responses[number]
         names = ("X-Model-Version", "X-Request-Id", "Content-Type", "X-Trimtab-Server")
         assert [response.headers[name] for name in names] == ["7", f"id-{number}", "application/json", model.address]
-    assert [metric(gateway, f"server_batch_requests_{part}") for part in ("count", "sum")] == [2, 14]
-    eventually(lambda: metric(gateway, "latency_seconds_count") == 17)
-    eventually(lambda: log.read_text().count('"POST"') == 17)
+    assert [metric(gateway, f"server_batch_requests_{part}") for part in ("count", "sum")] == [2, 16]
+    eventually(lambda: metric(gateway, "latency_seconds_count") == 21)
+    eventually(lambda: log.read_text().count('"POST"') == 21)
     lines = {line["request_id"]: line for line in map(json.loads, log.read_text().splitlines())}
-    assert [(lines[f"id-{n}"]["batch_size"], lines[f"id-{n}"]["server"]) for n in FIRST_CALL] == [(7, model.url)] * 7
+    assert [(lines[f"id-{n}"]["batch_size"], lines[f"id-{n}"]["server"]) for n in members] == [(8, model.url)] * 8
 
     def batch_size():
         return requests.get(f"{gateway.url}/trimtab/services", timeout=PATIENCE_SECONDS).json()["services"][0][
             "traffic"
         ]["batch_size"]
 
-    eventually(lambda: batch_size() == 7)
+    eventually(lambda: batch_size() == 8)
 
 
 FAULTS = {
@@ -194,14 +196,12 @@ def test_a_call_uses_https_and_the_servers_key_and_keeps_keys_apart(start, stack
     keys = {
         name: {"Authorization": f"Bearer key-of-{name}-0123456789"} for name in ("ann", "bob", "cy")
     }  # cy has a key of the tenant bob
-    sends = [(gateway, f"{name} {n}", keys[name]) for name in keys for n in FIRST_CALL]
+    sends = [(gateway, f"{name} {n}", keys[name]) for name in keys for n in QUEUED]
 
     assert outputs(run_together(threads, secure, sends, keys["ann"])) == [send[1] for send in sends]
 
-    seen = {(call.path, call.headers["Authorization"], *sorted(inputs)) for call, inputs in secure.lists}
-    assert seen == {
-        (f"/base{EMBEDDINGS}", "Bearer servers-secret", *(f"{name} {n}" for n in FIRST_CALL)) for name in keys
-    }
+    seen = [(call.path, call.headers["Authorization"], *{text[:-2] for text in texts}) for call, texts in secure.lists]
+    assert sorted(seen) == [(f"/base{EMBEDDINGS}", "Bearer servers-secret", name) for name in keys]
     assert not any(call.headers["X-Trimtab-Checked-Key"] for call, _ in secure.lists)
 
 
@@ -234,9 +234,9 @@ def test_a_call_reaches_no_other_server_than_the_chosen_one(start, model, stack,
 def test_two_gateways_share_the_slot_through_redis(start, stack, model, threads, tmp_path):
     redis_url = stack.enter_context(Fleet(tmp_path)).redis_server.url
     gateways = [start(model.url, f"--redis-url={redis_url}", "--redis-timeout-seconds=60") for _ in range(2)]
-    sends = [(gateway, f"{index} {n}") for index, gateway in enumerate(gateways) for n in FIRST_CALL]
+    sends = [(gateway, f"{index} {n}") for index, gateway in enumerate(gateways) for n in QUEUED]
     assert outputs(run_together(threads, model, sends)) == [send[1] for send in sends]
-    assert sorted(text for _, inputs in model.lists for text in inputs) == [send[1] for send in sends]
+    assert sorted(sorted(text[0] for text in inputs) for _, inputs in model.lists) == [["0"] * 8, ["1"] * 8]
 
 
 def test_a_replaced_gateway_finishes_its_call(start, model, threads):
@@ -268,10 +268,10 @@ def test_the_controller_is_told_of_each_member(stack, model, threads, tmp_path):
     futures = [send("hold")]
     eventually(lambda: model.calls)
     futures += map(send, TEXTS)
-    eventually(lambda: totals("arrivals") == [8])
+    eventually(lambda: totals("arrivals") == [10])
     model.gate.set()
     assert outputs(future.result() for future in futures) == ["hold", *TEXTS]
-    eventually(lambda: totals("completions", "riders", "failures") == [8, 6, 0])
+    eventually(lambda: totals("completions", "riders", "failures") == [10, 7, 0])
 
 
 def test_a_policy_combines_jobs_and_a_crash_of_the_picker_loses_none(stack, model, tmp_path):

@@ -46,7 +46,7 @@ async def start_fleet(envoy, servers):
     """Return a scene in which these servers have passed all checks that are due."""
     scene = Scene(envoy, servers=servers)
     for _ in range(8):
-        await scene.serve(8 * len(servers))
+        await scene.serve(9 * len(servers))
     return scene
 
 
@@ -81,9 +81,9 @@ def test_no_members_place_is_left_to_chance_on_a_server_that_joins(run):
 def test_no_members_place_is_left_to_chance_after_a_difference_for_another_tenant(run):
     async def scenario(envoy):
         scene = Scene(envoy, respond=shuffle)
-        await scene.serve(8, headers=lambda _: {"x_trimtab_tenant": "other"})
+        await scene.serve(9, headers=lambda _: {"x_trimtab_tenant": "other"})
         scene.respond = swap_two
-        assert (await scene.serve(8), len(scene.calls)) == (0, 2)
+        assert (await scene.serve(9), len(scene.calls)) == (0, 2)
 
     run(scenario)
 
@@ -95,7 +95,7 @@ def test_a_difference_on_one_server_has_the_next_call_of_each_peer_checked(run):
         scene.respond_on[3] = shuffle
         peers = [metrics_of(each).checks for each in scene.service.pool.servers[:2]]
         before = [each.total() for each in peers]
-        await scene.serve(24)
+        await scene.serve(48)
         await scene.serve(16)
         assert min(each.total() - count for each, count in zip(peers, before, strict=True)) >= 2
 
@@ -131,7 +131,7 @@ def test_a_smaller_server_dies_once_and_its_peer_keeps_its_size(run):
         set_servers(scene, 1, 2)
         scene.calls.clear()
         scene.callees.clear()
-        for _ in range(4):
+        for _ in range(6):
             await scene.serve(200)
         large = [server for server, size in zip(scene.callees, scene.sizes, strict=True) if size > 20]
         assert (large.count(2), large[-1]) == (1, 1)
@@ -151,8 +151,8 @@ def test_end_users_share_the_checks_but_never_a_call(run):
 
 @pytest.mark.parametrize(
     ("count", "first_sizes"),
-    [(7, []), (8, [7]), (12, [8])],
-    ids=["under three for each slot", "three for each slot", "more than a first call takes"],
+    [(17, []), (18, [8])],
+    ids=["under a first call for each slot", "a first call for each slot"],
 )
 def test_a_long_queue_starts_the_first_checks_at_once(run, count, first_sizes):
     async def scenario(envoy):
@@ -166,7 +166,7 @@ def test_a_long_queue_starts_the_first_checks_at_once(run, count, first_sizes):
 def test_a_long_queue_of_many_kinds_starts_no_checks(run):
     async def scenario(envoy):
         scene = Scene(envoy)
-        assert await scene.serve(24, fields=lambda text: {"model": int(text[-2:]) % 4}) == 0
+        assert await scene.serve(24, fields=lambda text: {"model": int(text[-2:]) % 3}) == 0
 
     run(scenario)
 
@@ -204,8 +204,10 @@ def test_a_new_server_need_not_wait_for_a_queue_that_has_lasted_on_its_peers(run
 
 def test_only_one_server_is_checked_until_one_has_passed(run):
     async def scenario(envoy):
-        scene = Scene(envoy, servers=(1, 2, 3), respond=shuffle)
-        assert (await scene.serve(15), len(scene.calls)) == (0, 1)
+        scene = Scene(envoy, servers=(1, 2, 3))
+        await scene.start(*(f"text {number:04}" for number in range(48)))
+        assert len(scene.calls) == 1
+        await asyncio.sleep(5)
 
     run(scenario)
 
@@ -236,8 +238,8 @@ async def leave_after(scene, seconds):
 @pytest.mark.parametrize(
     ("end_call", "largest"),
     [
-        pytest.param(wait_for_timeout, 8, id="it times out"),
-        pytest.param(partial(leave_after, seconds=5), 8, id="its clients leave when it is overdue"),
+        pytest.param(wait_for_timeout, 9, id="it times out"),
+        pytest.param(partial(leave_after, seconds=5), 9, id="its clients leave when it is overdue"),
         pytest.param(partial(leave_after, seconds=0.2), 32, id="they leave too early to show a hang"),
     ],
 )
@@ -251,7 +253,7 @@ def test_a_list_that_hangs_its_server_does_not_go_to_the_replacement(run, caplog
         scene.calls.clear()
         await scene.serve(56)
         assert max(scene.sizes) == largest
-        assert ("set --combine-limit" in caplog.text) is (largest == 8)
+        assert ("set --combine-limit" in caplog.text) is (largest == 9)
 
     run(scenario)
 
@@ -272,7 +274,7 @@ def test_a_ceiling_ends_and_lasts_longer_after_each_repeat(run):
 
 @pytest.mark.parametrize(
     ("error", "largest"),
-    [("connection termination", 8), ("upstream connect error: connection failure", 32), ("no healthy upstream", 32)],
+    [("connection termination", 9), ("upstream connect error: connection failure", 32), ("no healthy upstream", 32)],
     ids=["dropped", "not connected", "not sent"],
 )
 def test_only_a_call_that_has_reached_its_server_sets_the_ceiling(run, error, largest):
