@@ -12,8 +12,10 @@ from support.played_envoy import PlayedEnvoy
 
 from lab.clock import VirtualEventLoop
 from trimtab.contract import GatewaySettings
-from trimtab_gateway.pool.client import NoAnswer
+from trimtab_gateway.pool.client import NoAnswer, Response
+from trimtab_gateway.reporting.call_times import CallTiming
 from trimtab_gateway.scheduling.metrics import metrics_of
+from trimtab_gateway.stages import call_exchange
 
 
 @pytest.fixture
@@ -273,13 +275,20 @@ def test_a_ceiling_ends_and_lasts_longer_after_each_repeat(run):
 
 
 @pytest.mark.parametrize(
-    ("error", "largest"),
-    [("connection termination", 9), ("upstream connect error: connection failure", 32), ("no healthy upstream", 32)],
-    ids=["dropped", "not connected", "not sent"],
+    ("result", "largest"),
+    [
+        pytest.param(NoAnswer("connection termination"), 9, id="dropped"),
+        pytest.param(Response(502, {}, b""), 9, id="dropped behind a sidecar"),
+        pytest.param(Response(500, {}, b""), 32, id="an error"),
+        pytest.param(NoAnswer("upstream connect error: connection failure"), 32, id="not connected"),
+        pytest.param(NoAnswer("no healthy upstream"), 32, id="not sent"),
+    ],
 )
-def test_only_a_call_that_has_reached_its_server_sets_the_ceiling(run, error, largest):
+def test_only_a_call_that_its_server_has_dropped_sets_the_ceiling(run, result, largest):
     def fail(_):
-        raise NoAnswer(error)
+        if isinstance(result, NoAnswer):
+            raise result
+        return result
 
     async def scenario(envoy):
         scene = await start_fleet(envoy, (1,))
@@ -303,5 +312,26 @@ def test_members_that_give_up_show_a_hang_which_the_next_call_ends(run):
         await asyncio.sleep(30)
         await scene.serve(4)
         assert not scene.service.describe_hang()
+
+    run(scenario)
+
+
+def test_a_dropped_call_is_blamed_although_its_server_can_answer_no_member_alone(run):
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=drop_above(1))
+        await scene.serve(9, status=500)
+        assert "drops combined calls: connection termination" in scene.problems
+
+    run(scenario)
+
+
+def test_the_autoscaler_is_not_promised_calls_above_the_ceiling(run, monkeypatch):
+    async def scenario(envoy):
+        scene = Scene(envoy, respond=drop_above(20))
+        await scene.serve(56)
+        timings = []
+        monkeypatch.setattr(call_exchange, "CallTiming", lambda *fields: timings.append(fields) or CallTiming(*fields))
+        await scene.serve(4)
+        assert timings == [(1.0, 8)]
 
     run(scenario)
