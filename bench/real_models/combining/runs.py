@@ -23,7 +23,7 @@ from lab.process import LabError, Process
 
 WARM_UP_CLIENTS = 8
 WARM_UP_SECONDS = 1.5
-"""Every router gets the same. It covers the first checks of `--combine`, which a server has only once."""
+"""Every router gets the same. Its queue is short, so most first checks of `--combine` fall into the measurement."""
 PHASE_SECONDS = 5.0
 FIRST_TRIAL_SHARE = 0.9
 """The search for the rate within the SLO starts at this share of the rate at which steady arrivals miss it."""
