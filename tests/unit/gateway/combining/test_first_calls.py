@@ -34,9 +34,8 @@ def count_refusals(kind, queue, now=0.0):
     return next((count for count in range(100) if kind.admit_members(record, queue, now)), 100)
 
 
-def test_a_queue_below_the_slots_neither_counts_as_lasting_nor_starts_a_call(kind):
-    queues = (BELOW_THE_SLOTS, SHORT, BELOW_THE_SLOTS, SHORT)
-    assert [count_refusals(kind, queue) for queue in queues] == [100, 64, 100, 0]
+def test_a_queue_below_the_slots_counts_as_lasting_but_starts_no_call(kind):
+    assert [count_refusals(kind, queue) for queue in (BELOW_THE_SLOTS, SHORT)] == [100, 0]
 
 
 def test_after_a_difference_new_servers_wait_for_a_pause_and_a_short_queue_must_last_again(kind):
