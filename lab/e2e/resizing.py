@@ -11,6 +11,8 @@ from lab.e2e.fleet import replace_once
 from lab.e2e.timeline import Sample, Timeline, p95_seconds
 from lab.e2e.verdict import OK, ScalingVerdict, format_counts
 
+MANIFEST_WARNING = "#migrate-an-existing-manifest"
+"""`plan` is right to give this warning, because the HPA in config/model.yaml states its minimum."""
 FIRST_REPLICAS = 2
 SETTLED_REPLICAS = 3
 """The most that may remain for the first load. After an overload, the controller keeps a wider margin than before."""

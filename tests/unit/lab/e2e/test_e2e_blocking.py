@@ -29,7 +29,13 @@ def test_the_model_has_the_probes_that_the_manual_advises():
 
 @pytest.mark.parametrize(
     ("replicas", "recent", "warnings", "fails"),
-    [(2, IN_TIME, [], False), (3, IN_TIME, [], True), (2, LATE, [], True), (2, IN_TIME, [TWIN_WARNING], True)],
+    [
+        (2, IN_TIME, [], False),
+        (3, IN_TIME, [], True),
+        (2, LATE, [], True),
+        (2, IN_TIME, [TWIN_WARNING], True),
+        (2, IN_TIME, ["follow docs/gitops.md#migrate-an-existing-manifest"], False),
+    ],
 )
 def test_a_fleet_with_spare_capacity_must_stay_in_time_and_get_no_warning(replicas, recent, warnings, fails):
     assert bool(resizing.judge_base_load([sample(replicas)], recent, warnings, 3.0).failure) is fails
