@@ -10,4 +10,4 @@ resources:
 images:
   - name: trimtab
     newName: trimtab
-    newTag: 0.15.0
+    newTag: 0.14.0

@@ -424,13 +424,13 @@ def test_a_release_names_its_image_and_its_runbook(helm_program, helm, tmp_path)
         "REGISTRY": "registry.example/team",
         "GITHUB_SERVER_URL": "https://git.example",
         "GITHUB_REPOSITORY": "team/trimtab",
-        "GITHUB_REF_NAME": "v0.15.0",
+        "GITHUB_REF_NAME": "v0.14.0",
     }
     subprocess.run(["bash", "-euc", step["run"]], cwd=tmp_path, env=environ, capture_output=True, check=True)
     (package,) = tmp_path.glob("out/trimtab-*.tgz")
     chart = objects(helm("template", "trimtab", package, components=["monitoring"]))
     (container,) = chart["Deployment", None, "trimtab"]["spec"]["template"]["spec"]["containers"]
-    assert container["image"] == "registry.example/team/trimtab:0.15.0"
+    assert container["image"] == "registry.example/team/trimtab:0.14.0"
     (group,) = chart["PrometheusRule", None, "trimtab"]["spec"]["groups"]
-    page = "https://git.example/team/trimtab/blob/v0.15.0/docs/alerts.md#trimtab"
+    page = "https://git.example/team/trimtab/blob/v0.14.0/docs/alerts.md#trimtab"
     assert all(rule["annotations"]["runbook_url"].startswith(page) for rule in group["rules"])

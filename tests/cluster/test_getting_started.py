@@ -284,7 +284,7 @@ def test_helm_and_kustomize_installs_work_as_documented(scaling_cluster, namespa
         person.types(command)
     deployed = scaling_cluster.kubectl("-n", namespace, "get", "deployment", "trimtab", "-o", "yaml")
     assert f"redis://redis.{namespace}:6379/0" in deployed
-    assert "image: registry/trimtab:0.15.0" in deployed
+    assert "image: registry/trimtab:0.14.0" in deployed
 
 
 @pytest.mark.parametrize(

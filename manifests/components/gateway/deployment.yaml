@@ -31,7 +31,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       initContainers:
         - name: picker
-          image: trimtab:0.15.0
+          image: trimtab:0.14.0
           restartPolicy: Always # a native sidecar: starts before Envoy and stops after it
           # To serve all policies of a namespace, routed by model, replace models/model-service with --namespace=models.
           args: [gateway, models/model-service, "--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", --tls]

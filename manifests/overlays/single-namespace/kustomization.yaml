@@ -10,7 +10,7 @@ namespace: models
 resources:
   - ../../base
 images:
-  - { name: trimtab, newName: trimtab, newTag: 0.15.0 }
+  - { name: trimtab, newName: trimtab, newTag: 0.14.0 }
 patches:
   - patch: |
       apiVersion: apps/v1
