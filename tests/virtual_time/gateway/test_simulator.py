@@ -23,7 +23,7 @@ from trimtab_gateway.stages import combine
 
 SMALL = Scene(requests=30, work_seconds=0.2, sigma=0.3)
 SHARED = replace(SMALL, has_redis=True, gateways=2, has_jobs=True, states_slots=True)
-COMBINING = replace(SMALL, states_slots=True, combine_limit=32, burst_size=16)
+COMBINING = replace(SMALL, states_slots=True, combine_limit=32, burst_size=24)
 
 
 @pytest.mark.slow
@@ -67,16 +67,18 @@ def test_every_request_succeeds_on_servers_with_faulty_lists(list_fault, is_comb
 
 
 @pytest.mark.parametrize("list_fault", ["rotated", "sorted", "shuffled", "mixed"])
-def test_a_server_that_always_reorders_or_mixes_outputs_gives_no_wrong_answer(list_fault):
+def test_a_server_that_always_reorders_or_mixes_outputs_gives_no_wrong_answer(list_fault, caplog):
     outcome = play_gateway(replace(COMBINING, list_fault=list_fault))
+    assert "go alone to" in caplog.text
     assert (outcome.lost, outcome.violations) == (0, {})
 
 
 @pytest.mark.slow(except_for=["restart_at"])
 @pytest.mark.parametrize("event", ["restart_at", "drain_at"])
-def test_the_leader_of_a_failed_call_waits_for_another_slot_if_its_server_is_gone(event):
-    workload = {"requests": 60, "burst_size": 1, "load": 3.0, "work_seconds": 4.0}
-    outcome = play_gateway(replace(COMBINING, **workload, **{event: 0.35}))
+def test_the_leader_of_a_failed_call_waits_for_another_slot_if_its_server_is_gone(event, caplog):
+    workload = {"requests": 60, "burst_size": 1, "load": 6.0, "work_seconds": 4.0}
+    outcome = play_gateway(replace(COMBINING, **workload, **{event: 0.55}))
+    assert "a combined call has failed" in caplog.text
     assert (outcome.lost, outcome.violations) == (0, {})
 
 
@@ -94,7 +96,7 @@ def _answer_twice(*arguments, answer=combine.send_share):
     ("name", "replacement", "list_fault", "harm"),
     [
         pytest.param("combining.response.Outputs.divide", _divide_in_reverse, "", WRONG, id="another's output"),
-        pytest.param("combining.checks.Checks.select", lambda *_: [], "rotated", WRONG, id="no checks"),
+        pytest.param("combining.kind_record.KindRecord.select_checks", lambda *_: [], "rotated", WRONG, id="no checks"),
         pytest.param("admission.hold_queue.HoldQueue.take_back", lambda *_: None, "", LOST, id="no share"),
         pytest.param("admission.hold_queue.HoldQueue.take_back", lambda *_: None, "short", LOST, id="not requeued"),
         pytest.param("stages.ext_proc.send_share", _answer_twice, "", TWICE, id="two replies"),
