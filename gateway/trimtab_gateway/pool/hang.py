@@ -83,7 +83,7 @@ class Hang:
             self.record_unanswered(route, sent_at, now)
 
     def record_unanswered(self, route: object, sent_at: float, now: float) -> None:
-        """Note that a server has not answered a request, or a combined call, for which nobody waits any more."""
+        """Note an abandoned request or combined call that its server has not answered."""
         if self._is_overdue(route, sent_at, now):  # a wait in the gateway alone may be a cold start
             self._given_up_since = min(self._given_up_since, max(sent_at, self._progressed_at))
         if self.since is None and self.given_up >= GIVEN_UP_REQUESTS and self._given_up_since < inf:

@@ -27,8 +27,8 @@ def run(clock):
     return run
 
 
-def shuffle(texts, random=Random(0)):  # noqa: B008
-    return answer(random.sample(texts, len(texts)))
+def shuffle(texts):
+    return answer(Random(str(texts)).sample(texts, len(texts)))
 
 
 def drop_above(inputs):
