@@ -6,12 +6,16 @@ from math import inf
 from trimtab.contract import DEFAULT_COMBINE_LIMIT
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.combining.call import CombinedCall
+from trimtab_gateway.combining.checks import FIRST_CALL_MEMBERS
 from trimtab_gateway.combining.kind_record import KindRecord, Queue
 from trimtab_gateway.combining.obstacles import explain_separation
 from trimtab_gateway.combining.part import Part
 from trimtab_gateway.combining.server_record import TRIAL_MEMBERS, ServerRecord
 from trimtab_gateway.pool.server import Engine
 from trimtab_gateway.services.service import Service
+
+UNCHECKED_JOB_WINDOW = FIRST_CALL_MEMBERS + 2
+"""The jobs for each slot that start the first checks at once: a long queue, the leader, and the job before it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +79,8 @@ def size_job_window(service: Service, engine: Engine, part: Part) -> None:
     """Have as many jobs wait for each slot as the next call can take, and enough for a trial."""
     record = service.combiner.find_record(engine.server, part) or ServerRecord()
     members = record.next_limits(part, _max_inputs(service), _target_seconds(service)).count_fitting(part)
-    service.hold_queue.jobs.per_slot = max(members, TRIAL_MEMBERS)
+    least_members = TRIAL_MEMBERS if record.checks.has_passed else UNCHECKED_JOB_WINDOW
+    service.hold_queue.jobs.per_slot = max(members, least_members)
 
 
 def _max_inputs(service: Service) -> int:

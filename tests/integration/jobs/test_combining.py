@@ -279,14 +279,21 @@ def test_a_policy_combines_jobs_and_a_crash_of_the_picker_loses_none(stack, mode
     fleet.publish("a", [model], settings=GatewaySettings(jobs=Admission(), slots=1, combine=True))
     client = start_gateway(fleet)
     model.holds_lists = True
-    jobs = {}
 
-    def has_list():
-        for _ in range(8):
-            jobs[text] = client.submit(f"/services/a{EMBEDDINGS}", json={"input": (text := f"job {len(jobs)}")})
-        return model.lists
+    def submit(text):
+        return client.submit(f"/services/a{EMBEDDINGS}", json={"input": text})
 
-    eventually(has_list)
+    def count_open_jobs():
+        fields = (fleet.redis.hgetall(key) for key in fleet.redis.keys("*:traffic"))
+        return sum(map(int, re.findall(r'"open_jobs":(\d+)', str(list(fields)))))
+
+    jobs = {"hold": submit("hold")}
+    eventually(lambda: model.calls)
+    jobs |= {text: submit(text) for text in TEXTS}
+    eventually(lambda: count_open_jobs() == len(jobs))
+    first_gate, model.gate = model.gate, threading.Event()
+    first_gate.set()
+    eventually(lambda: model.lists)
     client.picker.kill()
     model.gate.set()
     successor: JobClient = start_gateway(fleet)
